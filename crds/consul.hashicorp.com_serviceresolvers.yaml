@@ -98,7 +98,7 @@ spec:
                             description: Consul Enterprise partition. Only `default` and `*` are accepted.
                             type: string
                           peer:
-                            description: The target's cluster peer. Stored, but sidecars do not act on it.
+                            description: The target's cluster peer.
                             type: string
                           service:
                             description: The target service. Defaults to this one.
@@ -186,7 +186,7 @@ spec:
                     description: Consul Enterprise partition. Only `default` and `*` are accepted.
                     type: string
                   peer:
-                    description: The target's cluster peer. Stored, but sidecars do not act on it.
+                    description: The target's cluster peer.
                     type: string
                   samenessGroup:
                     description: "Sameness group. Rejected: a feature of Consul Enterprise."

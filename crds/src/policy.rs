@@ -31,6 +31,9 @@ pub const INTENTIONS_MODE: &str = "lictor.dev/intentions";
 pub const AUDIT: &str = "audit";
 /// Calls that match no intention get the default policy.
 pub const ENFORCE: &str = "enforce";
+/// The annotation of a PeeringAcceptor with a number. Raising it generates a new token.
+#[doc(hidden)]
+pub const PEERING_VERSION: &str = "consul.hashicorp.com/peering-version";
 
 /// A kind of policy resource. The order is that in which config entries usually depend on each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,6 +54,8 @@ pub enum Kind {
     Registration,
     AclPolicy,
     AclToken,
+    PeeringAcceptor,
+    PeeringDialer,
 }
 
 impl Kind {
@@ -70,6 +75,8 @@ impl Kind {
         Self::Registration,
         Self::AclPolicy,
         Self::AclToken,
+        Self::PeeringAcceptor,
+        Self::PeeringDialer,
     ];
 
     /// Finds the kind of a manifest by its `apiVersion` and `kind`.
@@ -108,6 +115,8 @@ impl Kind {
             Self::Registration => ("Registration", "registrations", None),
             Self::AclPolicy => ("ConsulACLPolicy", "consulaclpolicies", None),
             Self::AclToken => ("ConsulACLToken", "consulacltokens", None),
+            Self::PeeringAcceptor => ("PeeringAcceptor", "peeringacceptors", None),
+            Self::PeeringDialer => ("PeeringDialer", "peeringdialers", None),
         }
     }
 
@@ -129,6 +138,12 @@ impl Kind {
     /// Whether resources of this kind live in a namespace.
     pub fn is_namespaced(self) -> bool {
         self != Self::Registration
+    }
+
+    /// Whether it is one side of a peering.
+    #[doc(hidden)]
+    pub fn is_peering(self) -> bool {
+        matches!(self, Self::PeeringAcceptor | Self::PeeringDialer)
     }
 
     /// The only `metadata.name` that the kind allows, if it is a singleton.
@@ -153,11 +168,13 @@ impl Kind {
             Self::ServiceRouter => "Routes the requests for the service with this name by path, header or method.",
             Self::IngressGateway => "Listeners of the ingress gateway with this name.",
             Self::TerminatingGateway => "Services behind the terminating gateway with this name.",
-            Self::ExportedServices => "Services exported to peers. Stored without effect. The name must be `default`.",
+            Self::ExportedServices => "Services exported to peers. The name must be `default`.",
             Self::JwtProvider => "An issuer of JWTs, for intentions and gateways.",
             Self::Registration => "A catalog registration of a service that runs outside Kubernetes.",
             Self::AclPolicy => "The ACL policy with this name.",
             Self::AclToken => "An ACL token, delivered in a Secret.",
+            Self::PeeringAcceptor => "Writes a token to a Secret, with which the peer with this name can connect.",
+            Self::PeeringDialer => "Connects to the peer with this name, with the token in a Secret.",
         }
     }
 
@@ -178,6 +195,7 @@ impl Kind {
             Self::Registration => registration::REGISTRATION,
             Self::AclPolicy => acl::POLICY,
             Self::AclToken => acl::TOKEN,
+            Self::PeeringAcceptor | Self::PeeringDialer => mesh::PEERING,
         }
     }
 }

@@ -20,9 +20,9 @@ mod sync;
 pub use access::{Acl, Decision, Dns, Expose, ServiceType};
 pub use config::{Config, Mode, Trust};
 pub use federation::{Advertise, FederatedDatacenter, Federation, Primary, Secondary};
-#[doc(hidden)]
-pub use gateways::NodePort;
 pub use gateways::{ClassicGateway, GatewayParametersSpec, GatewayService, Gateways};
+#[doc(hidden)]
+pub use gateways::{MeshGateway, NodePort};
 pub use inject::{Binding, Inject, Naming, Redirect};
 pub use monitoring::Monitoring;
 pub use recovery::{Recovery, RecoveryPhase, RecoveryStatus};

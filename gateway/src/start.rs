@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use lictor_agent::client::ClientDeps;
 use lictor_identity::SealKey;
-use lictor_pod::gateway::{ACCEPT_SECONDS, GatewayKind};
+use lictor_pod::gateway::{ACCEPT_SECONDS, EGRESS_PORT, GatewayKind};
 use lictor_proxy::edge;
 use lictor_sidecar::{GatewayHost, GatewayRole, PodSettings, ServeGateway, Sidecar, SidecarSettings, StartError};
 use tokio::sync::watch;
@@ -35,8 +35,8 @@ impl GatewaySettings {
     }
 }
 
-/// Starts a gateway whose identity is the one service of `sidecar`. A terminating gateway listens on the port of that
-/// service's inbound address. Steps that need the servers continue in the background.
+/// Starts a gateway whose identity is the one service of `sidecar`. A terminating or mesh gateway listens on the port
+/// of that service's inbound address. Steps that need the servers continue in the background.
 ///
 /// # Errors
 /// The settings are invalid, or the health port cannot be bound.
@@ -49,26 +49,22 @@ pub fn start(
     let GatewaySettings { kind, key, address, accept_limit } = settings;
     let port = sidecar.services.first().map_or(0, |service| service.inbound_address.port());
     let serve: ServeGateway = match kind {
-        GatewayKind::Ingress => Box::new(move |host| serve_classic(host, address, None).boxed()),
-        GatewayKind::Terminating => Box::new(move |host| serve_classic(host, address, Some(port)).boxed()),
-        _ => Box::new(move |host| api::serve(host, key, address).boxed()),
+        GatewayKind::Api => Box::new(move |host| api::serve(host, key, address).boxed()),
+        _ => Box::new(move |host| serve_classic(host, address, kind, port).boxed()),
     };
     Sidecar::start_gateway(sidecar, pod, deps, GatewayRole::new(kind, edge::connection_limit(), accept_limit), serve)
 }
 
-/// Serves a terminating gateway on `terminating_port`, or else an ingress gateway.
-async fn serve_classic(
-    host: GatewayHost,
-    address: Option<IpAddr>,
-    terminating_port: Option<u16>,
-) -> Result<(), String> {
+/// An ingress gateway does not use `port`.
+async fn serve_classic(host: GatewayHost, address: Option<IpAddr>, kind: GatewayKind, port: u16) -> Result<(), String> {
     let GatewayHost { service, watcher, plans, credentials, deps, metrics, drain, workers, tasks, status, .. } = host;
     let mut gateway = ClassicGateway::new(service, watcher, plans, credentials, deps, metrics);
     (gateway.drain, gateway.workers, gateway.tasks, gateway.address) = (drain, workers, tasks, address);
     let (ready, mut is_ready) = watch::channel(false);
-    let mut serving = match terminating_port {
-        Some(port) => gateway.run_terminating(port, ready),
-        None => gateway.run_ingress(ready),
+    let mut serving = match kind {
+        GatewayKind::Terminating => gateway.run_terminating(port, ready),
+        GatewayKind::Mesh => gateway.run_mesh(port, EGRESS_PORT, ready),
+        _ => gateway.run_ingress(ready),
     };
     loop {
         tokio::select! {
@@ -76,10 +72,10 @@ async fn serve_classic(
             Ok(()) = is_ready.changed() => {}
         }
         status.send_modify(|status| {
-            *status = if *is_ready.borrow_and_update() {
-                Ok("serving its config entry".into())
-            } else {
-                Err("waiting for the listeners of its config entry".into())
+            *status = match (kind, *is_ready.borrow_and_update()) {
+                (GatewayKind::Mesh, true) => Ok("serving peers".into()),
+                (_, true) => Ok("serving its config entry".into()),
+                (_, false) => Err("waiting for the listeners of its config entry".into()),
             };
         });
     }

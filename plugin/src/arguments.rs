@@ -9,7 +9,7 @@ use crate::output::OutputFlags;
 use crate::tap::pods::Targeted;
 use crate::tap::{TapFlags, TopFlags};
 use crate::{
-    approve, backup, dns, doctor, inject, intentions, migrate, recover, release, rotate, run, traffic, ui, why,
+    approve, backup, dns, doctor, inject, intentions, migrate, peer, recover, release, rotate, run, traffic, ui, why,
 };
 
 const NAME: &str = "kubectl lictor";
@@ -83,6 +83,8 @@ pub(crate) enum Verb {
     Approve(approve::Flags),
     /// Free a service name, so that another namespace can claim it
     Release(release::Flags),
+    /// Peer the datacenters of two clusters
+    Peer(peer::Flags),
     /// Make CoreDNS resolve .consul names
     #[command(subcommand)]
     Dns(dns::Verb),

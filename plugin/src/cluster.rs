@@ -149,15 +149,18 @@ impl Cluster {
         patched.map(drop).map_err(Error::during(format!("patch ConsulDatacenter {datacenter}")))
     }
 
-    /// The policy resources of one namespace or of all. There are none if the CRD is absent.
-    pub(crate) async fn policies(&self, kind: Kind, namespace: Option<&str>) -> Result<Vec<DynamicObject>> {
+    pub(crate) fn policy_api(&self, kind: Kind, namespace: Option<&str>) -> Api<DynamicObject> {
         let gvk = GroupVersionKind::gvk(kind.group(), VERSION, kind.name());
         let resource = ApiResource::from_gvk_with_plural(&gvk, kind.plural());
-        let api = match namespace {
+        match namespace {
             Some(namespace) => Api::namespaced_with(self.client.clone(), namespace, &resource),
             None => Api::all_with(self.client.clone(), &resource),
-        };
-        match list(&api, ListParams::default(), kind.plural()).await {
+        }
+    }
+
+    /// The policy resources of one namespace or of all. There are none if the CRD is absent.
+    pub(crate) async fn policies(&self, kind: Kind, namespace: Option<&str>) -> Result<Vec<DynamicObject>> {
+        match list(&self.policy_api(kind, namespace), ListParams::default(), kind.plural()).await {
             Err(error) if error.is_not_found() => Ok(Vec::new()),
             listed => listed,
         }

@@ -23,7 +23,7 @@ use self::proxy::Proxy;
 use crate::{Error, Note, Result};
 
 /// The flags of every verb.
-#[derive(Args)]
+#[derive(Args, Clone)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct KubeFlags {
     /// Namespace of the datacenter; for the verbs about workloads, such as why and stat, theirs.
@@ -65,6 +65,16 @@ pub(crate) fn timeout(text: &str) -> Result<Duration, String> {
 }
 
 impl KubeFlags {
+    /// The same flags for one of several contexts.
+    pub(crate) fn in_context(&self, context: &str) -> Result<Self> {
+        if [&self.context, &self.cluster, &self.user, &self.token].iter().any(|flag| flag.is_some()) {
+            return Err(Error::new(
+                "--context, --cluster, --user and --token cannot apply to two clusters: remove them",
+            ));
+        }
+        Ok(Self { context: Some(context.to_owned()), ..self.clone() })
+    }
+
     /// A client without deadlines.
     pub(crate) async fn client(&self, note: Note) -> Result<Client> {
         let (mut config, proxy_url) = self.config().await?;

@@ -30,6 +30,7 @@ mod migrate;
 mod mtls;
 mod naming;
 mod output;
+mod peer;
 mod pods;
 mod recover;
 mod release;
@@ -94,6 +95,7 @@ async fn dispatch(Arguments { kube, verb }: Arguments, note: Note) -> Result<Rep
         Verb::Rotate(key) => rotate::run(&connect().await?, key).await,
         Verb::Approve(flags) => approve::run(&connect().await?, flags).await,
         Verb::Release(flags) => release::run(&connect().await?, flags).await,
+        Verb::Peer(flags) => peer::run(&kube, note, flags).await,
         Verb::Dns(verb) => dns::run(&connect().await?, verb).await,
         Verb::Migrate(verb) => migrate::run(&kube, note, verb).await,
         Verb::Version => Ok(Report::text(concat!("Lictor v", env!("CARGO_PKG_VERSION")))),

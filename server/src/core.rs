@@ -130,17 +130,14 @@ impl Core {
             tasks.spawn(Arc::clone(&hasher).hash(settings.raft.drive));
             let time = Arc::new(MonotonicTime::default());
             let replica = Fsm::new(Arc::clone(&published), Arc::clone(&hasher), Arc::clone(&time), &*deps.rng);
-            let consensus = Consensus::start(
-                settings.raft,
-                raft::Dependencies {
-                    directory: Arc::clone(&deps.directory),
-                    transport: Arc::clone(&deps.transport),
-                    machine: Arc::new(replica),
-                    tasks: tasks.clone(),
-                    roles: server_metrics.roles.clone(),
-                },
-            )
-            .await?;
+            let raft_deps = raft::Dependencies {
+                directory: Arc::clone(&deps.directory),
+                transport: Arc::clone(&deps.transport),
+                machine: Arc::new(replica),
+                tasks: tasks.clone(),
+                roles: server_metrics.roles.clone(),
+            };
+            let consensus = Consensus::start(settings.raft, raft_deps).await?;
             let (probe, probe_seen) = watch::channel(Probe {
                 server: settings.own.clone(),
                 cluster_id: None,

@@ -99,12 +99,21 @@ pub(crate) async fn open_listeners(
 
 /// Checks that a token is a mesh gateway's, which can speak for any service of any peer.
 pub(crate) fn require_gateway(rules: &Rules) -> Result<(), ApiError> {
-    rules.require(&Requirement::write(Resource::Mesh, ""))
+    let level = rules.policy_sources().filter_map(crate::acl::rules::mesh_gateway).max();
+    match level.map(|level| level.grants(Access::Write)) {
+        Some(true) => Ok(()),
+        Some(false) => Err(ApiError::permission_denied("the token lacks permission 'mesh_gateway:write'")),
+        None => rules.require(&Requirement::write(Resource::Mesh, "")),
+    }
 }
 
 impl ServerDatacenter {
     pub(crate) fn is_peering_enabled(&self) -> bool {
         self.options.extensions.read().peering_enabled
+    }
+
+    pub(crate) fn peers_through_gateways(&self) -> bool {
+        self.options.extensions.read().peers_through_gateways
     }
 
     /// Checks the `peering` rule or, as in Consul, the `operator` rule where there is none.

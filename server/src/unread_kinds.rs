@@ -11,7 +11,7 @@ pub fn unread_kind_warning(kind: &str) -> Option<String> {
         | "inline-certificate"
         | "file-system-certificate" => "use Gateway API on Kubernetes, and an ingress-gateway entry on machines",
         "exported-services" => {
-            return Some(format!("{kind} entries have no effect unless the servers set peering.enabled"));
+            return Some(format!("{kind} entries have no effect while peering.enabled is false"));
         }
         _ => return None,
     };

@@ -1,7 +1,7 @@
 //! Two peered clusters find each other's exported services.
 
 use lictor_tests::dns::srv_ports;
-use lictor_tests::peering::{Api, ENABLED};
+use lictor_tests::peering::Api;
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
 use lictor_tests::{Agent, TestCluster, eventually, tools};
 use serde_json::json;
@@ -43,8 +43,8 @@ fn cli(agent: &Agent, line: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn imports_follow_health_and_exports_across_kills_until_deletion() {
     let directory = tempfile::tempdir().expect("a directory");
-    let mut acceptor = TestCluster::start_with(3, &[ENABLED.into()]).await;
-    let mut dialer = single(&directory, "west", &[ENABLED]).await;
+    let mut acceptor = TestCluster::start_with(3, &[]).await;
+    let mut dialer = single(&directory, "west", &[]).await;
     let [east, west] = [&acceptor.client, &dialer].map(Api::of);
     // Both are dc1, with the same node and service.
     register(&east, "web", 1, "passing").await;
@@ -105,7 +105,7 @@ async fn imports_follow_health_and_exports_across_kills_until_deletion() {
 async fn mistakes_and_missing_permissions_leave_a_working_peering_alone() {
     let directory = tempfile::tempdir().expect("a directory");
     let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
-    let agents = [single(&directory, "east", &[ENABLED]).await, single(&directory, "west", &[ENABLED, acl]).await];
+    let agents = [single(&directory, "east", &[]).await, single(&directory, "west", &[acl]).await];
     let east = Api::of(&agents[0]);
     let west = Api::of(&agents[1]).with_token("root");
     let spent = Api::peer(&east, &west).await;
@@ -150,7 +150,7 @@ async fn mistakes_and_missing_permissions_leave_a_working_peering_alone() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousand_services_cross_in_both_directions_and_again_after_a_restore() {
     let directory = tempfile::tempdir().expect("a directory");
-    let agents = [single(&directory, "east", &[ENABLED]).await, single(&directory, "west", &[ENABLED]).await];
+    let agents = [single(&directory, "east", &[]).await, single(&directory, "west", &[]).await];
     let [east, west] = agents.each_ref().map(Api::of);
     Api::peer(&east, &west).await;
     for api in [&east, &west] {
@@ -175,8 +175,8 @@ async fn thousand_services_cross_in_both_directions_and_again_after_a_restore() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_peering_waits_for_every_server() {
-    let mut cluster = TestCluster::start_with(1, &[ENABLED.into()]).await;
-    cluster.add_server(&[]);
+    let mut cluster = TestCluster::start_with(1, &[]).await;
+    cluster.add_server(&["-hcl=peering { enabled = false }".into()]);
     let api = Api::of(&cluster.client);
     api.until("/v1/operator/raft/configuration", |raft| raft["Servers"][1].is_object()).await;
     let query = json!({"Name": "q", "Service": {"Service": "web", "Peer": "west"}});

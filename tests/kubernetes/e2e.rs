@@ -23,12 +23,14 @@ mod harness;
 mod images;
 mod install;
 mod lifecycle;
+mod link;
 mod login;
 mod manifests;
 mod mesh;
 mod observation;
 mod old_sidecar;
 mod operations;
+mod peering;
 mod platforms;
 mod plugin;
 mod routing;
@@ -332,6 +334,12 @@ fn dual_stack() {
         phase("rollout", 200, platforms::families::rollout_loses_no_call),
     ];
     suite::run("dual_stack", Cluster { families: "4 6", ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn peering() {
+    suite::run("peering", Cluster { nodes: 1, ..CLUSTER }, &[IMAGES, NODE, phase("peer", 1200, peering::two_clusters)]);
 }
 
 #[test]

@@ -97,6 +97,17 @@ impl Harness {
         }
     }
 
+    /// Another cluster of the same shape, with the same addresses and the current deadline. It is not started yet.
+    pub(crate) fn twin(&self) -> Self {
+        Self { script: self.script.clone(), run: format!("{}-twin", self.run.display()).into(), ..*self }
+    }
+
+    /// The ID of a process in the network namespace of the first node.
+    pub(crate) fn network_pid(&self) -> Outcome<String> {
+        let pid = fs::read_to_string(self.run.join("unshare.pid"));
+        Ok(pid.map_err(|error| format!("the cluster does not run: {error}"))?.trim().to_owned())
+    }
+
     /// The number of nodes, which are named `n1` to `nN`.
     pub(crate) fn nodes(&self) -> usize {
         self.nodes

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use lictor_runtime::Tasks;
-use lictor_tests::peering::{Api, ENABLED};
+use lictor_tests::peering::Api;
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
 use lictor_tests::{Agent, eventually, tools};
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ struct Cluster {
 impl Cluster {
     async fn start(name: &'static str, peer: &str, protocol: &str) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let arguments = ["-dev", "-grpc-tls-port=8503", ENABLED, r#"-hcl=default_intention_policy = "deny""#];
+        let arguments = ["-dev", "-grpc-tls-port=8503", r#"-hcl=default_intention_policy = "deny""#];
         let mut agent = Agent::new(directory.path(), "n1", next_address(), &arguments.map(str::to_owned));
         agent.start();
         eventually("a leader", START_LIMIT, || agent.leader()).await;

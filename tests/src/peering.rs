@@ -6,9 +6,6 @@ use crate::http::{self, Response};
 use crate::process::START_LIMIT;
 use crate::{Agent, eventually};
 
-/// The argument of a server that peers.
-pub const ENABLED: &str = "-hcl=peering { enabled = true }";
-
 /// One agent's HTTP API, with a token.
 pub struct Api {
     address: String,

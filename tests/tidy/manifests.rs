@@ -88,6 +88,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "plugin",
         &[
+            "peering",
             "types",
             "runtime",
             "client",
@@ -122,7 +123,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("fuzz", &["runtime"]),
     (
         "operator",
-        &["types", "config", "crds", "client", "identity", "runtime", "pod", "redirect", "gateway-api", "route-table"],
+        &[
+            "types",
+            "peering",
+            "config",
+            "crds",
+            "client",
+            "identity",
+            "runtime",
+            "pod",
+            "redirect",
+            "gateway-api",
+            "route-table",
+        ],
     ),
 ];
 

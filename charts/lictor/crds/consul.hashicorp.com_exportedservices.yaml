@@ -42,12 +42,12 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Services exported to peers. Stored without effect. The name must be `default`.
+        description: Services exported to peers. The name must be `default`.
         properties:
           spec:
             properties:
               services:
-                description: The exported services. Stored, but sidecars do not act on it.
+                description: The exported services.
                 items:
                   properties:
                     consumers:

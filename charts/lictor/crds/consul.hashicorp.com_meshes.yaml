@@ -75,10 +75,12 @@ spec:
                     type: boolean
                 type: object
               peering:
-                description: Cluster peering. Stored, but sidecars do not act on it.
+                description: Cluster peering.
                 properties:
                   peerThroughMeshGateways:
-                    description: Sends peering traffic through mesh gateways.
+                    description: >-
+                      Peers reach the servers through the mesh gateway. The default with
+                      `gateways.mesh`.
                     type: boolean
                 type: object
               tls:

@@ -28,7 +28,7 @@ spec:
                 description: The service's name in the catalog.
                 type: string
               peer:
-                description: "The peer that exports the service. Rejected: peering is not supported."
+                description: "The peer that exports the service. Rejected: use a ServiceResolver that redirects to the peer."
                 type: string
             type: object
         type: object

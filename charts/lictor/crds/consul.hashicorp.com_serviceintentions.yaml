@@ -116,7 +116,9 @@ spec:
                       description: Consul Enterprise partition. Only `default` and `*` are accepted.
                       type: string
                     peer:
-                      description: Cluster peer of the caller. Not implemented, so the source is left out.
+                      description: >-
+                        Cluster peer of the caller. The source is left out unless the datacenter has
+                        `gateways.mesh`.
                       type: string
                     permissions:
                       description: Decides on each HTTP request. The first match wins.

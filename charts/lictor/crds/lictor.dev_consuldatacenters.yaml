@@ -276,8 +276,8 @@ spec:
                   rule: "!has(self.primary) || !has(self.secondaries)"
               gateways:
                 description: >-
-                  The ingress and terminating gateways that run in this namespace. It needs the
-                  chart value `gateways.enabled`.
+                  The ingress, terminating and mesh gateways that run in this namespace. It needs
+                  the chart value `gateways.enabled`.
                 properties:
                   ingress:
                     description: >-
@@ -450,6 +450,162 @@ spec:
                     x-kubernetes-list-map-keys:
                     - name
                     x-kubernetes-list-type: map
+                  mesh:
+                    description: |-
+                      Runs the mesh gateway `NAME-mesh-gateway`, through which peers reach the servers and the exported services. Adding
+                      or removing it restarts the servers one by one.
+                    nullable: true
+                    properties:
+                      address:
+                        description: >-
+                          The `HOST` or `HOST:PORT` that peers dial. The default is port 443 of the load
+                          balancer or of a ClusterIP Service.
+                        maxLength: 259
+                        nullable: true
+                        pattern: ^([-.a-zA-Z0-9]+|\[[:a-fA-F0-9]+\])(:[0-9]+)?$
+                        type: string
+                      parameters:
+                        description: The gateway's pods and Service, with the fields of a GatewayParameters.
+                        properties:
+                          accessLog:
+                            description: Logs requests and connections to standard output.
+                            type: boolean
+                          allowExternalName:
+                            description: >-
+                              Allows ExternalName Services as backends. They can name any namespace's
+                              Service. Admin namespaces only.
+                            type: boolean
+                          daemonSet:
+                            description: Runs one pod on each node, instead of `replicas`. Admin namespaces only.
+                            type: boolean
+                          drainDelay:
+                            description: How long a terminating pod still accepts connections. Defaults to `10s`.
+                            type: string
+                          drainTimeout:
+                            description: How long its connections may stay open after that. Defaults to `60s`.
+                            type: string
+                          idleTimeout:
+                            description: How long an HTTP connection may have no request. Defaults to `75s`.
+                            type: string
+                          minTLSVersion:
+                            description: Lowest TLS version of the listeners. Defaults to `1.2`. One of `1.2`, `1.3`.
+                            enum:
+                            - "1.2"
+                            - "1.3"
+                            type: string
+                          podTemplate:
+                            description: A strategic merge patch for the pods. Admin namespaces only.
+                            type: object
+                            x-kubernetes-preserve-unknown-fields: true
+                          proxyProtocol:
+                            description: Requires a PROXY protocol header, version 1 or 2, on every connection.
+                            type: boolean
+                          proxyProtocolOptional:
+                            description: With `proxyProtocol`, also accepts connections without the header.
+                            type: boolean
+                          replicas:
+                            description: >-
+                              Number of pods. Defaults to 2. It is left alone under a
+                              HorizontalPodAutoscaler, or if `null`.
+                            maximum: 1000.0
+                            minimum: 0.0
+                            nullable: true
+                            type: integer
+                          resources:
+                            description: CPU and memory of each pod.
+                            properties:
+                              limits:
+                                additionalProperties:
+                                  x-kubernetes-int-or-string: true
+                                description: Resource limits.
+                                type: object
+                              requests:
+                                additionalProperties:
+                                  x-kubernetes-int-or-string: true
+                                description: Resource requests.
+                                type: object
+                            type: object
+                          service:
+                            description: The gateway's Service.
+                            properties:
+                              annotations:
+                                additionalProperties:
+                                  type: string
+                                description: Annotations of the Service.
+                                type: object
+                              externalTrafficPolicy:
+                                description: "`Local` preserves the client's address. One of `Cluster`, `Local`."
+                                enum:
+                                - Cluster
+                                - Local
+                                type: string
+                              ipFamilyPolicy:
+                                description: >-
+                                  Whether the Service has addresses of both IP families. One of `SingleStack`,
+                                  `PreferDualStack`, `RequireDualStack`.
+                                enum:
+                                - SingleStack
+                                - PreferDualStack
+                                - RequireDualStack
+                                type: string
+                              loadBalancerClass:
+                                description: The implementation of the load balancer.
+                                type: string
+                              loadBalancerSourceRanges:
+                                description: The CIDRs from which the load balancer accepts clients.
+                                items:
+                                  type: string
+                                maxItems: 256
+                                type: array
+                              nodePorts:
+                                description: Fixed node ports. Kubernetes chooses those of other listeners.
+                                items:
+                                  properties:
+                                    nodePort:
+                                      description: Its port on every node.
+                                      type: integer
+                                    port:
+                                      description: A listener's port.
+                                      type: integer
+                                  required:
+                                  - nodePort
+                                  - port
+                                  type: object
+                                maxItems: 256
+                                type: array
+                              type:
+                                description: >-
+                                  Type of the Service. Defaults to `LoadBalancer`. One of `ClusterIP`,
+                                  `NodePort`, `LoadBalancer`.
+                                enum:
+                                - ClusterIP
+                                - NodePort
+                                - LoadBalancer
+                                type: string
+                            type: object
+                          trustedProxies:
+                            description: >-
+                              CIDRs whose `Forwarded`, `X-Forwarded-*` and `x-request-id` headers are
+                              believed.
+                            items:
+                              type: string
+                            maxItems: 256
+                            type: array
+                          upgrades:
+                            description: >-
+                              Protocols besides WebSocket to which requests may upgrade, such as `SPDY` or
+                              `DERP`.
+                            items:
+                              type: string
+                            maxItems: 16
+                            type: array
+                          workers:
+                            description: Worker threads of each pod.
+                            maximum: 64.0
+                            minimum: 1.0
+                            type: integer
+                        type: object
+                    type: object
                   terminating:
                     description: Each runs the gateway of the TerminatingGateway with its name.
                     items:

@@ -1,4 +1,4 @@
-{{- $configResources := list "meshes" "proxydefaults" "servicedefaults" "serviceintentions" "serviceresolvers" "servicesplitters" "servicerouters" "ingressgateways" "terminatinggateways" "exportedservices" "jwtproviders" "registrations" }}
+{{- $configResources := list "meshes" "proxydefaults" "servicedefaults" "serviceintentions" "serviceresolvers" "servicesplitters" "servicerouters" "ingressgateways" "terminatinggateways" "exportedservices" "jwtproviders" "registrations" "peeringacceptors" "peeringdialers" }}
 # What the operator needs to sync policy resources.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

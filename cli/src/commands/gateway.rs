@@ -1,4 +1,4 @@
-//! `lictor gateway`: runs a Gateway of Gateway API, an ingress gateway or a terminating gateway.
+//! `lictor gateway`: runs a Gateway of Gateway API, or an ingress, terminating or mesh gateway.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use lictor_config::Host;
 use lictor_gateway::GatewaySettings;
 use lictor_identity::SealKey;
-use lictor_pod::gateway::{ACCEPT_SECONDS, GatewayKind, TERMINATING_PORT};
+use lictor_pod::gateway::{ACCEPT_SECONDS, GatewayKind, MESH_PORT, TERMINATING_PORT};
 use lictor_sidecar::{PodSettings, ServiceCheck, ServiceSpec, SidecarSettings};
 use lictor_types::ServiceName;
 use zeroize::Zeroizing;
@@ -50,6 +50,8 @@ enum Kind {
     Ingress,
     /// The terminating-gateway config entry of its name
     Terminating,
+    /// The datacenter's peerings and exports
+    Mesh,
 }
 
 pub(super) fn run(flags: GatewayFlags) -> Result<Output, Failure> {
@@ -69,6 +71,7 @@ fn settings(
         Kind::Api => (GatewayKind::Api, 0),
         Kind::Ingress => (GatewayKind::Ingress, 0),
         Kind::Terminating => (GatewayKind::Terminating, flags.terminating_port),
+        Kind::Mesh => (GatewayKind::Mesh, MESH_PORT),
     };
     let mut gateway = GatewaySettings::new(kind);
     gateway.key = flags.key_file.as_deref().map(read_key).transpose()?;

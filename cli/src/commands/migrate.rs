@@ -70,13 +70,13 @@ mod tests {
             let manifest = format!("apiVersion: consul.hashicorp.com/v1alpha1\nkind: {kind}\nmetadata: {{name: api}}");
             std::fs::write(path, manifest).unwrap();
         };
-        write(".git/peer.yaml", "PeeringDialer");
+        write(".git/peer.yaml", "SamenessGroup");
         assert!(check(Format::Text).unwrap_err().to_string().contains("No Kubernetes objects"));
         write("base/api.YML", "ServiceDefaults");
         let output = check(Format::Text).unwrap();
         let text = String::from_utf8(output.bytes).unwrap();
         assert!(output.code == 0 && text.contains("\nworks        ServiceDefaults shop/api ("), "{text}");
-        write("peer.yaml", "PeeringDialer");
+        write("peer.yaml", "SamenessGroup");
         let output = check(Format::Json).unwrap();
         let report: serde_json::Value = serde_json::from_slice(&output.bytes).unwrap();
         assert_eq!((output.code, report["findings"][0]["result"].as_str()), (2, Some("unsupported")));

@@ -125,7 +125,7 @@ pub(crate) enum Command {
     /// Run the Kubernetes operator, or manage Raft and Autopilot
     Operator(operator::OperatorFlags),
     /// Create and manage peerings with other clusters
-    #[command(subcommand, hide = true)]
+    #[command(subcommand)]
     Peering(peering::PeeringCommand),
     /// Redirect a pod's traffic to its sidecar, or install the CNI plugin that does
     #[command(subcommand)]

@@ -26,7 +26,6 @@ pub(crate) enum ServicesCommand {
     /// List exported services
     ExportedServices(exports::ListFlags),
     /// List the services that peers export to this cluster
-    #[command(hide = true)]
     ImportedServices(super::ViewFlags),
 }
 

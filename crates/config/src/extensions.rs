@@ -22,6 +22,9 @@ pub struct Extensions {
     /// `peering.enabled`.
     #[doc(hidden)]
     pub peering_enabled: bool,
+    /// `peering.through_mesh_gateways`.
+    #[doc(hidden)]
+    pub peers_through_gateways: bool,
 }
 
 impl Default for Extensions {
@@ -30,7 +33,8 @@ impl Default for Extensions {
             namespace_limits: NamespaceLimits::default(),
             max_watches: None,
             recent_traffic_enabled: true,
-            peering_enabled: false,
+            peering_enabled: true,
+            peers_through_gateways: false,
         }
     }
 }
@@ -65,7 +69,8 @@ pub(crate) fn extensions(keys: &Keys<'_>) -> Extensions {
         namespace_limits: namespace_limits(keys),
         max_watches: keys.count("limits.max_watches").filter(|watches| *watches > 0),
         recent_traffic_enabled: keys.flag("enable_recent_traffic").unwrap_or(true),
-        peering_enabled: keys.flag("peering.enabled").unwrap_or(false),
+        peering_enabled: keys.flag("peering.enabled").unwrap_or(true),
+        peers_through_gateways: keys.flag("peering.through_mesh_gateways").unwrap_or(false),
     }
 }
 

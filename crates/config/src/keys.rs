@@ -208,7 +208,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("node_id", Text),
     ("node_meta", TextMap),
     ("node_name", Text),
-    ("peering", Object(&[("enabled", Flag)])),
+    ("peering", Object(&[("enabled", Flag), ("through_mesh_gateways", Flag)])),
     (
         "performance",
         Object(&[("leave_drain_time", Duration), ("raft_multiplier", Count), ("rpc_hold_timeout", Duration)]),

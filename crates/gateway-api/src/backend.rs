@@ -105,7 +105,10 @@ fn check_mesh_service(view: &View, context: &Context, key: &ObjectKey, spec: &Me
         return Err(Problem::new("BackendNotFound", "spec.name is empty; name a service of the catalog"));
     }
     if !spec.peer.is_empty() {
-        return Err(Problem::new("UnsupportedValue", "spec.peer: peering is not supported"));
+        return Err(Problem::new(
+            "UnsupportedValue",
+            "spec.peer: not supported; name a service whose ServiceResolver redirects to the peer",
+        ));
     }
     // Otherwise a MeshService would reach another namespace without its ReferenceGrant.
     let has_namespaces =

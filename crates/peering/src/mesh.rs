@@ -89,6 +89,11 @@ pub fn target_datacenter(peer: &str) -> String {
     format!("{peer}.peer")
 }
 
+/// The peer in a [`target_datacenter`].
+pub fn target_peer(datacenter: &str) -> Option<&str> {
+    datacenter.strip_suffix(".peer")
+}
+
 /// A target's key, which is also its name in metrics.
 pub fn target_key(service: &str, datacenter: &str) -> String {
     format!("{service}.{datacenter}")

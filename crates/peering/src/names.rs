@@ -48,6 +48,12 @@ pub fn trust_domain_of(server_name: &str) -> Option<&str> {
     rest.strip_prefix("peering.").filter(|_| is_hostname(server_name))
 }
 
+/// The host and the port of a valid address.
+pub fn split_address(address: &str) -> Option<(String, u16)> {
+    let (host, port) = address.rsplit_once(':').filter(|_| is_address(address))?;
+    Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
+}
+
 /// The name by which the peer that we call `peer` dials our `service`. As in the local mesh, a `NAMESPACE_NAME` that is
 /// too long for one label takes two.
 pub fn exported_name(service: &str, peer: &str, trust_domain: &str) -> String {

@@ -8,6 +8,9 @@
 pub const HEALTH_PORT: u16 = 20_001;
 /// The mTLS port of a terminating gateway.
 pub const TERMINATING_PORT: u16 = 20_000;
+/// The port on which a mesh gateway accepts peers.
+#[doc(hidden)]
+pub const MESH_PORT: u16 = 8443;
 /// The port on which a mesh gateway passes local calls on to peers.
 #[doc(hidden)]
 pub const EGRESS_PORT: u16 = 8444;
@@ -41,10 +44,13 @@ pub enum GatewayKind {
     Ingress,
     /// The `terminating-gateway` config entry of its name.
     Terminating,
+    /// The datacenter's peerings and exports.
+    #[doc(hidden)]
+    Mesh,
 }
 
 impl GatewayKind {
-    /// Every kind.
+    /// Every kind that has a resource or a config entry of its own.
     pub const ALL: [Self; 3] = [Self::Api, Self::Ingress, Self::Terminating];
 
     /// The value of `-kind`.
@@ -53,6 +59,7 @@ impl GatewayKind {
             Self::Api => "api",
             Self::Ingress => "ingress",
             Self::Terminating => "terminating",
+            Self::Mesh => "mesh",
         }
     }
 
@@ -62,6 +69,7 @@ impl GatewayKind {
             Self::Api => "api-gateway",
             Self::Ingress => "ingress-gateway",
             Self::Terminating => "terminating-gateway",
+            Self::Mesh => "mesh-gateway",
         }
     }
 

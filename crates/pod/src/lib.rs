@@ -78,6 +78,10 @@ pub struct PodConfig {
     /// The cluster's name servers, for a pod whose `resolv.conf` may lack them.
     #[serde(skip_serializing_if = "is_default")]
     pub name_servers: Vec<IpAddr>,
+    /// The host and port at which peers reach a mesh gateway.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "is_default")]
+    pub wan_address: Option<(String, u16)>,
 }
 
 /// The inputs of a pod's readiness.

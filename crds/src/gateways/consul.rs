@@ -41,7 +41,8 @@ pub(super) const CLASS_CONFIG: Fields = &[
 
 pub(super) const MESH_SERVICE: Fields = &[
     text("name", "The service's name in the catalog."),
-    text("peer", "The peer that exports the service.").handled(Handling::Forbidden("peering is not supported")),
+    text("peer", "The peer that exports the service.")
+        .handled(Handling::Forbidden("use a ServiceResolver that redirects to the peer")),
 ];
 
 pub(super) const RETRY_FILTER: Fields = &[

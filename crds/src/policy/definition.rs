@@ -50,6 +50,9 @@ impl Kind {
         if self.entry_kind().is_some() {
             columns.push(column("Enforced", "string", &condition("Enforced", "status")));
         }
+        if self.is_peering() {
+            columns.push(column("Active", "string", &condition("Active", "status")));
+        }
         columns.push(column("Reason", "string", &condition("Synced", "reason")));
         columns.push(column("Last Synced", "date", ".status.lastSyncedTime"));
         columns.push(column("Age", "date", ".metadata.creationTimestamp"));
@@ -72,6 +75,14 @@ impl Kind {
             "description": self.description(),
             "properties": { "spec": spec, "status": status() },
         });
+        if self.is_peering() {
+            let status = &mut schema["properties"]["status"]["properties"];
+            status["conditions"] =
+                conditions("`Synced`: the servers have this peering. `Active`: the peer is connected.");
+            status["latestPeeringVersion"] =
+                json!({ "type": "integer", "description": "The last synced `peering-version`." });
+            status["secret"] = json!({ "type": "object", "additionalProperties": { "type": "string" }, "description": "The last synced Secret." });
+        }
         // consul-k8s accepts a resource without a spec, such as an empty ServiceDefaults.
         if self.group() != CONSUL_GROUP {
             schema["required"] = json!(["spec"]);

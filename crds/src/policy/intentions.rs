@@ -32,7 +32,7 @@ const SOURCE: Fields = &[
     text("name", "The calling service, or `*` for all, which `Namespaced` naming limits to one namespace.").required(),
     NAMESPACE,
     PARTITION,
-    text("peer", "Cluster peer of the caller. Not implemented, so the source is left out.").handled(Handling::Withheld),
+    text("peer", "Cluster peer of the caller. The source is left out unless the datacenter has `gateways.mesh`."),
     text("samenessGroup", "Sameness group of the caller. Not implemented, so the source is left out.")
         .handled(Handling::Withheld),
     field("action", OneOf(ACTIONS), "Decides on every connection. Excludes `permissions`."),

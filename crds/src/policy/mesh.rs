@@ -33,10 +33,12 @@ pub(super) const MESH: Fields = &[
     ),
     object(
         "peering",
-        &[boolean("peerThroughMeshGateways", "Sends peering traffic through mesh gateways.")],
+        &[boolean(
+            "peerThroughMeshGateways",
+            "Peers reach the servers through the mesh gateway. The default with `gateways.mesh`.",
+        )],
         "Cluster peering.",
-    )
-    .unenforced(),
+    ),
 ];
 
 pub(super) const EXPORTED_SERVICES: Fields = &[field(
@@ -47,8 +49,17 @@ pub(super) const EXPORTED_SERVICES: Fields = &[field(
         field("consumers", List(&Object(&[text("peer", "A cluster peer."), PARTITION, SAMENESS_GROUP])), "Importers."),
     ])),
     "The exported services.",
-)
-.unenforced()];
+)];
+
+pub(super) const PEERING: Fields =
+    &[object("peer", &[object("secret", PEERING_SECRET, "The Secret with the token.").required()], "The peer.")
+        .required()];
+
+const PEERING_SECRET: Fields = &[
+    text("name", "Its name, in this resource's namespace.").required(),
+    text("key", "The key of the token.").required(),
+    field("backend", super::Shape::OneOf(&["kubernetes"]), "Where it is stored."),
+];
 
 pub(super) const JWT_PROVIDER: Fields = &[
     object(

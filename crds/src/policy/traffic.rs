@@ -55,7 +55,7 @@ pub(super) const SERVICE_ROUTER: Fields = &[field(
 const SERVICE: Field = text("service", "The target service. Defaults to this one.");
 const SERVICE_SUBSET: Field = text("serviceSubset", "A subset of the target service.");
 const DATACENTER: Field = text("datacenter", "The target's datacenter.");
-const PEER: Field = text("peer", "The target's cluster peer.").unenforced();
+const PEER: Field = text("peer", "The target's cluster peer.");
 
 const FAILOVER: Fields = &[
     SERVICE,

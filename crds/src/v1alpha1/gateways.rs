@@ -1,4 +1,4 @@
-//! `spec.gateways`, and the parameters of any gateway. Doc comments of the first two types become the CRD's descriptions.
+//! `spec.gateways`, and the parameters of any gateway. Doc comments of the first three types become the CRD's descriptions.
 
 use std::collections::BTreeMap;
 use std::ops::Not;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Resources, ServiceType};
 
-/// The ingress and terminating gateways that run in the datacenter's namespace.
+/// The gateways that run in the datacenter's namespace.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
@@ -24,12 +24,18 @@ pub struct Gateways {
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["name".into()]))]
     pub terminating: Vec<ClassicGateway>,
+
+    /// Runs the mesh gateway `NAME-mesh-gateway`, through which peers reach the servers and the exported services. Adding
+    /// or removing it restarts the servers one by one.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mesh: Option<MeshGateway>,
 }
 
 impl Gateways {
     /// Whether no gateway is listed.
     pub fn is_empty(&self) -> bool {
-        self.ingress.is_empty() && self.terminating.is_empty()
+        self.ingress.is_empty() && self.terminating.is_empty() && self.mesh.is_none()
     }
 }
 
@@ -46,6 +52,23 @@ pub struct ClassicGateway {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63), regex(pattern = r"^[a-z]([-a-z0-9]*[a-z0-9])?$"))]
     pub service_name: Option<String>,
+
+    /// The gateway's pods and Service, with the fields of a GatewayParameters.
+    #[serde(default, skip_serializing_if = "GatewayParametersSpec::is_default")]
+    #[schemars(schema_with = "parameters")]
+    pub parameters: GatewayParametersSpec,
+}
+
+/// The mesh gateway.
+#[doc(hidden)]
+#[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct MeshGateway {
+    /// The `HOST` or `HOST:PORT` that peers dial. The default is port 443 of the load balancer or of a ClusterIP Service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 259), regex(pattern = r"^([-.a-zA-Z0-9]+|\[[:a-fA-F0-9]+\])(:[0-9]+)?$"))]
+    pub address: Option<String>,
 
     /// The gateway's pods and Service, with the fields of a GatewayParameters.
     #[serde(default, skip_serializing_if = "GatewayParametersSpec::is_default")]

@@ -166,7 +166,7 @@ pub struct ConsulDatacenterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync: Option<CatalogSync>,
 
-    /// The ingress and terminating gateways that run in this namespace. It needs the chart value `gateways.enabled`.
+    /// The ingress, terminating and mesh gateways that run in this namespace. It needs the chart value `gateways.enabled`.
     #[serde(default, skip_serializing_if = "Gateways::is_empty")]
     pub gateways: Gateways,
 

@@ -1,4 +1,4 @@
-//! Syncs policy resources to the servers: config entries, catalog registrations and ACLs.
+//! Syncs policy resources to the servers: config entries, catalog registrations, ACLs and peerings.
 //!
 //! ```text
 //! resource ─watch─> translate ─> Snapshot ─> assign ─> authorize ─> plan ─> write, delete ─> status, Events
@@ -28,8 +28,11 @@ mod entry;
 pub(crate) mod gateways;
 mod intentions;
 mod names;
+mod owned_secret;
 pub(crate) mod owners;
 pub(crate) mod pass;
+mod peer_sources;
+mod peerings;
 mod plan;
 pub(crate) mod protocols;
 mod registrations;
@@ -93,9 +96,10 @@ async fn run_jobs(
     image: &str,
 ) {
     let survey = enforcement::SharedSurvey::default();
-    let jobs: [Box<dyn Job>; 6] = [
+    let jobs: [Box<dyn Job>; 7] = [
         Box::new(entries::Entries::new(survey.clone(), &watches.tenure)),
         Box::new(ClassicGateways::new(image, survey.clone())),
+        Box::new(peerings::Peerings::new(survey.clone())),
         Box::new(enforcement::Surveyor::new(survey)),
         Box::new(registrations::Registrations::default()),
         Box::new(claims::Claims),

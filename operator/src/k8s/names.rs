@@ -16,6 +16,8 @@ pub(crate) const CERTIFICATE_SECRET: &str = "lictor-injector-tls";
 pub(crate) const FIELD_MANAGER: &str = "lictor-operator";
 /// Port of server RPC.
 pub(crate) const RPC_PORT: i32 = 8300;
+/// Where the mesh gateway passes peers on to.
+pub(crate) const PEERING_PORT: i32 = 8503;
 /// Port of WAN gossip.
 pub(crate) const WAN_PORT: u16 = 8302;
 /// The most servers that a datacenter can have.
@@ -47,6 +49,11 @@ pub struct Names {
 }
 
 impl Names {
+    /// The mesh gateway's Deployment, Service and ServiceAccount.
+    pub(crate) fn mesh_gateway(&self) -> String {
+        format!("{}-mesh-gateway", self.name)
+    }
+
     /// The names that belong to `datacenter`.
     pub fn new(datacenter: &ConsulDatacenter) -> Self {
         Self { namespace: datacenter.namespace().unwrap_or_default(), name: datacenter.name_any() }

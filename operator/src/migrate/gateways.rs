@@ -67,7 +67,12 @@ pub(super) fn review_workload(kind: &str, finding: &mut Finding) {
             finding.note(Outcome::Warning, format!("runs consul-k8s' gateway, so delete it; {}", how_to_run(field)));
         }
         "api" => finding.note(Outcome::Works, format!("is replaced by the operator's gateway, which {ENABLE}")),
-        _ => finding.note(Outcome::Unsupported, "the operator runs no mesh gateway"),
+        "mesh" => {
+            let message =
+                format!("runs consul-k8s' mesh gateway; for peering, but not federation, {}", how_to_run("mesh"));
+            finding.note(Outcome::Warning, message);
+        }
+        _ => finding.note(Outcome::Unsupported, "the operator runs no gateway of this kind"),
     }
 }
 

@@ -121,7 +121,7 @@ fn each_problem_is_reported_with_its_cause() {
         (resource("ServiceDefaults", "{protocol: ftp}"), Refused, "spec.protocol"),
         (resource("ServiceDefaults", "{rateLimits: {instanceLevel: {requestsPerSecond: 1}}}"), Warning, "rateLimits"),
         (resource("ServiceResolver", "{redirect: {samenessGroup: a}}"), Unsupported, "Consul Enterprise"),
-        (resource("PeeringDialer", "{}"), Unsupported, "PeeringDialer"),
+        (resource("SamenessGroup", "{}"), Unsupported, "SamenessGroup"),
         (router.clone(), Warning, "an HTTP protocol"),
         ("{{- if .Values.enabled }}\nkind: Service\n{{- end }}\n".to_owned(), Refused, "helm template"),
     ] {
@@ -236,7 +236,7 @@ fn gateways_are_checked_as_the_operator_would() {
         ),
         (resource("TerminatingGateway", "{services: [{name: db}]}"), Warning, "spec.gateways.terminating"),
         (chart("ingress-gateway"), Warning, "spec.gateways.ingress"),
-        (chart("mesh-gateway"), Unsupported, "mesh gateway"),
+        (chart("mesh-gateway"), Warning, "spec.gateways.mesh"),
         (
             object("GatewayClass", "{controllerName: consul.hashicorp.com/gateway-controller}"),
             Works,

@@ -44,6 +44,7 @@ struct Parsed {
     rules: Vec<Rule>,
     strays: Vec<UnknownKeyword>,
     peering: Option<Level>,
+    mesh_gateway: Option<Level>,
 }
 
 /// Parses the rules in `text`. As in Consul, keywords ignore case and unknown words are skipped.
@@ -57,6 +58,11 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Rule>, String> {
 /// The `peering` rule in `text`. It is not stored with the others, because an earlier release could not decode it.
 pub(crate) fn peering(text: &str) -> Option<Level> {
     text.to_ascii_lowercase().contains("peering").then(|| read(text).ok()?.peering).flatten()
+}
+
+/// Like [`peering`], for the rule that grants a mesh gateway its identity without the rest of `mesh`.
+pub(crate) fn mesh_gateway(text: &str) -> Option<Level> {
+    text.to_ascii_lowercase().contains("mesh_gateway").then(|| read(text).ok()?.mesh_gateway).flatten()
 }
 
 /// Returns one warning for each word in the rules `text` that has no effect.
@@ -87,9 +93,10 @@ fn read(text: &str) -> Result<Parsed, String> {
             if value != "" {
                 parsed.rules.push(Rule::exact(*resource, "", level(&keyword, "", value, false)?));
             }
-        } else if keyword == "peering" {
+        } else if keyword == "peering" || keyword == "mesh_gateway" {
+            let rule = if keyword == "peering" { &mut parsed.peering } else { &mut parsed.mesh_gateway };
             // Earlier releases stored any value here, so an invalid one cannot fail the policy.
-            parsed.peering = (value != "").then(|| level(&keyword, "", value, false).unwrap_or(Level::Deny));
+            *rule = (value != "").then(|| level(&keyword, "", value, false).unwrap_or(Level::Deny));
         } else if let Some((_, resource)) = NAMED.iter().find(|(known, _)| *known == stem) {
             for (name, body) in bodies(&keyword, value)? {
                 add(&mut parsed, *resource, (&keyword, name, is_prefix), body)?;

@@ -109,7 +109,8 @@ impl ServerDatacenter {
             }
             ExtendedQuery::GatewayRoutes => {
                 crate::peering::require_gateway(&rules)?;
-                let (index, routes) = store.gateway_routes(self.peerings.port());
+                let gateways = store.peering_gateways(self.peers_through_gateways());
+                let (index, routes) = store.gateway_routes(gateways.and(self.peerings.port()));
                 Ok(ExtendedRead::new(index, ExtendedAnswer::GatewayRoutes(routes)))
             }
             _ => Err(extension::unsupported()),

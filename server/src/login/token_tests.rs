@@ -152,6 +152,9 @@ async fn restricted_token_writes_no_config_entry_and_no_gateway() {
         let error = restricted.write(command).await;
         assert!(error.contains("'service:write'") && error.contains("Kubernetes resources"), "{error}");
     }
+    let for_peers =
+        json!({"Service": "api", "Kind": "mesh-gateway", "Port": 1, "TaggedAddresses": {"egress": {"Port": 2}}});
+    assert!(unrestricted.write(registration(OWN, for_peers)).await.contains("'service:write'"));
     let proxy = json!({
         "Service": "api-sidecar-proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "api"},
     });

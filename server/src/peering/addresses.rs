@@ -16,7 +16,7 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(1);
 impl ServerDatacenter {
     /// Collects the addresses of the mesh gateways or of the voters, and publishes them to the streams.
     pub(super) async fn refresh_peering_addresses(&self) -> Vec<String> {
-        let gateways = self.published.load().peering_gateways();
+        let gateways = self.published.load().peering_gateways(self.peers_through_gateways());
         let mut addresses = match gateways {
             Some(gateways) => {
                 gateways.iter().take(ADDRESSES_MAX).map(|(host, port)| names::address(host, *port)).collect()

@@ -28,7 +28,6 @@ impl Acceptor {
     async fn start() -> Self {
         let core = crate::testing::server().await;
         let tasks = Tasks::new();
-        core.datacenter.options.extensions.write().peering_enabled = true;
         let network = Network { port: Some(8503), resolver: Resolver::from_system(), tasks: tasks.clone() };
         core.datacenter.peerings.network.get_or_init(|| network);
         Self { core, tasks }

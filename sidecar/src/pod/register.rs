@@ -13,12 +13,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lictor_agent_core::local::Local;
 use lictor_config::{CheckDefinition, ServiceDefinition};
+use lictor_peering::mesh::{EGRESS_TAG, WAN_TAG};
 use lictor_pod::gateway::{self, GatewayKind};
 use lictor_pod::{ANY_PORT_META, READINESS_CHECK};
 use lictor_proxy::UpstreamSpec;
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::error::ErrorKind;
-use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY};
+use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY, ServiceAddress};
 use lictor_types::{Answer, ApiError, Credential, NodeName, Query, QueryOptions, ServiceId};
 use tokio::sync::watch;
 
@@ -238,10 +239,16 @@ impl Registrations {
             ttl: Some(CHECK_TTL),
             ..CheckDefinition::default()
         };
+        let egress =
+            (kind == GatewayKind::Mesh).then(|| (EGRESS_TAG, (self.address.to_string(), gateway::EGRESS_PORT)));
+        let tagged = egress.into_iter().chain(self.pod.config.wan_address.clone().map(|it| (WAN_TAG, it)));
         // Its one check replaces those of a pod's probes.
         ServiceDefinition {
             kind: kind.service_kind().into(),
             port,
+            tagged_addresses: tagged
+                .map(|(tag, (address, port))| (tag.to_owned(), ServiceAddress { address, port }))
+                .collect(),
             checks: vec![check],
             ..self.of_pod(self.service(spec))
         }

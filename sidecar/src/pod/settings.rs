@@ -109,6 +109,10 @@ impl PodSettings {
         if self.config.prepared_queries.contains(&spec.local.port()) {
             upstream.destination_type = "prepared_query".into();
         }
+        if let Some(peer) = spec.datacenter.as_deref().and_then(lictor_peering::mesh::target_peer) {
+            upstream.destination_peer = Some(peer.into());
+            upstream.datacenter.clear();
+        }
         upstream
     }
 }

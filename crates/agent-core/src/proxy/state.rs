@@ -69,7 +69,7 @@ fn obstacle(upstream: &Upstream) -> Option<&'static str> {
         return Some("TLS on ingress gateway listeners is not supported yet with Envoy: run `lictor connect gateway`");
     }
     let peer = upstream.destination_peer.as_ref().is_some_and(|peer| !peer.is_empty());
-    peer.then_some("peered upstreams are not supported yet")
+    peer.then_some("peered upstreams need the built-in proxy")
 }
 
 /// Whether an upstream has a local port or socket. Config entries also add upstreams that have neither.

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::pending;
 use hyper::header::HeaderValue;
+use lictor_peering::mesh::target_peer;
 use lictor_route_table::Reach;
 use lictor_runtime::transport::Boxed;
+use lictor_types::namespaced;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -257,7 +259,12 @@ impl OutboundConnection {
 
     /// Whether every target of `backend` is permitted, also those of a failover.
     pub(super) fn may_reach(&self, backend: &Backend) -> bool {
-        self.reach.as_ref().is_none_or(|reach| backend.targets.iter().all(|it| reach.permits(&it.id.service)))
+        let Some(reach) = &self.reach else { return true };
+        backend.targets.iter().map(|target| &target.id).all(|id| {
+            // No namespace can grant a peer's service that has none.
+            let has_grantor = target_peer(&id.datacenter).is_none() || namespaced::split(&id.service).is_some();
+            has_grantor && reach.permits(&id.service)
+        })
     }
 
     /// The metrics of the calls that have no target.

@@ -1,7 +1,8 @@
 //! Limits on the identities of a login token, which Consul's rule language cannot express.
 //!
 //! Invariants
-//! - The service identities of every login token write only the instances and checks of its own node.
+//! - The service identities of every login token write only the instances and checks of its own node, and no mesh
+//!   gateway for peers.
 //! - Those of a restricted token also write no config entry and no gateway but an API gateway, list only its own
 //!   node and services, and read no check output of other nodes.
 //! - Policies and roles are never limited, so an administrator can grant more.
@@ -102,7 +103,8 @@ fn is_own_registration(token: &Token, command: &Command) -> bool {
     let is_own = |node: &NodeName| token.login_node.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(node.as_str()));
     // The catalog sends the traffic of other services to every other kind of gateway.
     let is_allowed = |service: &NodeService| {
-        !is_restricted(token) || matches!(service.kind.as_str(), "" | KIND_CONNECT_PROXY | KIND_API_GATEWAY)
+        let is_ordinary = matches!(service.kind.as_str(), "" | KIND_CONNECT_PROXY | KIND_API_GATEWAY);
+        is_ordinary || !is_restricted(token) && !crate::peering::serves_peers(service)
     };
     match command {
         Command::Register(it) => is_own(&it.node) && it.service.as_ref().is_none_or(is_allowed),

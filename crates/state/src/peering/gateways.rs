@@ -12,7 +12,7 @@ use lictor_peering::names::{self, ExportedName, PROXY_SUFFIX};
 use lictor_peering::{MeshAccess, TrustBundle};
 use lictor_types::gateway::KIND_MESH_GATEWAY;
 use lictor_types::intention::WILDCARD;
-use lictor_types::{ApiError, CheckServiceNode, CheckStatus, ConfigKind, Index};
+use lictor_types::{ApiError, CheckServiceNode, CheckStatus, ConfigKind, Index, NodeService};
 
 use super::exports::is_exportable;
 use crate::access::Rules;
@@ -25,6 +25,11 @@ use crate::watches::{Watch, WatchKey};
 
 /// What the routes depend on, beside the servers.
 const OF_ROUTES: [Table; 4] = [Table::ConfigEntries, Table::VirtualAddresses, Table::Bundles, Table::MeshGateways];
+
+/// Whether it is a built-in mesh gateway. Our Envoy gateways do not serve peers.
+pub(crate) fn serves_peers(service: &NodeService) -> bool {
+    service.kind == KIND_MESH_GATEWAY && service.tagged_addresses.contains_key(EGRESS_TAG)
+}
 
 fn import_of(query: &PeerServiceQuery) -> String {
     query.service.to_ascii_lowercase() + PROXY_SUFFIX
@@ -41,20 +46,18 @@ fn addresses<'a>(instances: impl Iterator<Item = &'a CheckServiceNode>, tag: &st
 
 #[doc(hidden)]
 impl Store {
-    /// The instances of this datacenter's built-in mesh gateways. Our Envoy gateways do not serve peers.
+    /// The instances of this datacenter's built-in mesh gateways.
     pub fn mesh_gateways(&self) -> Vec<CheckServiceNode> {
         let instances =
             self.services_of_kind(KIND_MESH_GATEWAY).flat_map(|it| self.exported_instances(it.name.as_str()));
-        instances
-            .filter(|it| it.service.kind == KIND_MESH_GATEWAY && it.service.tagged_addresses.contains_key(EGRESS_TAG))
-            .collect()
+        instances.filter(|it| serves_peers(&it.service)).collect()
     }
 
-    /// Where peers dial our servers, if the `mesh` entry sends them through the gateways.
-    pub fn peering_gateways(&self) -> Option<BTreeSet<Address>> {
-        let mesh = self.config_entries.get(ConfigKind::Mesh, "mesh")?;
-        (mesh.field("Peering")["PeerThroughMeshGateways"] == true)
-            .then(|| addresses(self.mesh_gateways().iter(), WAN_TAG))
+    /// Where peers dial our servers, if the `mesh` entry, or else `is_default`, sends them through the gateways.
+    pub fn peering_gateways(&self, is_default: bool) -> Option<BTreeSet<Address>> {
+        let mesh = self.config_entries.get(ConfigKind::Mesh, "mesh");
+        let setting = mesh.and_then(|mesh| mesh.field("Peering")["PeerThroughMeshGateways"].as_bool());
+        setting.unwrap_or(is_default).then(|| addresses(self.mesh_gateways().iter(), WAN_TAG))
     }
 
     /// How to call a peer's service.
@@ -76,7 +79,7 @@ impl Store {
         Ok((index, PeerService { bundle, access, gateways }))
     }
 
-    /// The routes of our mesh gateways. The servers listen for peers on `server_port`.
+    /// The routes of our mesh gateways. They pass peers on to the servers only with a `server_port`.
     pub fn gateway_routes(&self, server_port: Option<u16>) -> (Index, GatewayRoutes) {
         let mut routes = GatewayRoutes::default();
         let mut peerings: Vec<_> = self.peerings().collect();
@@ -99,7 +102,7 @@ impl Store {
                 routes.egress.entry(name.suffix()).or_insert(gateways);
             }
         }
-        if let Some(port) = server_port.filter(|_| self.peering_gateways().is_some()) {
+        if let Some(port) = server_port {
             routes.servers =
                 self.exported_instances(SERVERS).into_iter().map(|server| (server.node.address, port)).collect();
         }

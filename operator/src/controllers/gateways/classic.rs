@@ -1,4 +1,4 @@
-//! Runs the pods of a datacenter's ingress and terminating gateways, as one of the jobs of [`crate::controllers::policy`].
+//! Runs the pods of a datacenter's ingress, terminating and mesh gateways, as a job of [`crate::controllers::policy`].
 //!
 //! Invariants
 //! - A config entry alone starts nothing.
@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kube::ResourceExt;
+use kube::{Resource, ResourceExt};
 use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::GatewayParametersSpec;
 use lictor_pod::gateway::GatewayKind;
 use lictor_runtime::transport::Boxed;
 
-use super::objects;
 use super::workload::{Login, Workload};
+use super::{mesh, objects};
 use crate::controllers::ReconcileError;
 use crate::controllers::policy::enforcement::SharedSurvey;
 use crate::controllers::policy::gateways::{self, Declared, GATEWAY_KINDS};
@@ -55,7 +55,11 @@ impl ClassicGateways {
         for gateway in &declared.gateways {
             let Declared { kind, name, mesh_name, .. } = gateway;
             let mut workload = Workload::new(*kind, &namespace, name, mesh_name, owner.clone(), Arc::clone(&login));
-            configure(&mut workload, gateway);
+            let mut failure = None;
+            match datacenter.spec.gateways.mesh.as_ref().filter(|_| *kind == GatewayKind::Mesh) {
+                Some(listed) => failure = mesh::configure(client, &mut workload, listed).await.err(),
+                None => configure(&mut workload, gateway),
+            }
             if *kind == GatewayKind::Ingress {
                 let entry = gateways::stored(pass.servers, Kind::IngressGateway, mesh_name).await?;
                 let ports = entry["Listeners"].as_array().into_iter().flatten().filter_map(|it| it["Port"].as_u64());
@@ -64,9 +68,18 @@ impl ClassicGateways {
             if !gateway.is_invalid
                 && let Err(error) = objects::apply(client, &workload).await
             {
-                let error = error.to_string();
+                failure = Some(error.to_string());
+            }
+            if let Some(error) = failure {
                 if self.survey.failure_of(mesh_name).as_ref() != Some(&error) {
                     tracing::warn!(gateway = name, error, "failed to run a gateway; retrying");
+                    // It has no resource of its own for a condition.
+                    if *kind == GatewayKind::Mesh {
+                        pass.reporter
+                            .events
+                            .warning(&datacenter.object_ref(&()), "NoGateway", &format!("{name}: {error}"))
+                            .await;
+                    }
                 }
                 failures.insert(mesh_name.clone(), error);
             }

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use lictor_crds::v1alpha1::{ConsulDatacenter, GatewayParametersSpec, ServiceType};
 use lictor_pod::PodConfig;
 use lictor_pod::gateway::{
-    ACCEPT_SECONDS, GatewayKind, HEALTH_PORT, KEY_FILE, NAME_LABEL, OWNER_LABEL, READY_PATH, STARTED_PATH,
+    ACCEPT_SECONDS, GatewayKind, HEALTH_PORT, KEY_FILE, MESH_PORT, NAME_LABEL, OWNER_LABEL, READY_PATH, STARTED_PATH,
     TERMINATING_PORT,
 };
 use lictor_types::{duration, namespaced};
@@ -65,6 +65,8 @@ pub(crate) struct Workload {
     pub key_id: Option<String>,
     /// The annotation [`SETTINGS`]. Only a Gateway of Gateway API has one.
     pub settings: Option<String>,
+    /// Where peers reach a mesh gateway.
+    pub wan_address: Option<(String, u16)>,
 }
 
 /// What a gateway's pod needs of its datacenter.
@@ -163,6 +165,7 @@ impl Workload {
             secrets: Vec::new(),
             key_id: None,
             settings: None,
+            wan_address: None,
         }
     }
 
@@ -189,6 +192,10 @@ impl Workload {
                 Part::Secret => {}
                 Part::ServiceAccount => object["automountServiceAccountToken"] = false.into(),
                 Part::Service => object["spec"] = self.service(),
+                // Its pods would advertise their own addresses, which may be a stranger's in the peer's cluster.
+                Part::Deployment | Part::DaemonSet if self.kind == GatewayKind::Mesh && self.wan_address.is_none() => {
+                    continue;
+                }
                 Part::Deployment | Part::DaemonSet => object["spec"] = self.pod_set()?,
                 Part::PodDisruptionBudget => {
                     let selector = json!({ "matchLabels": self.selector() });
@@ -246,7 +253,8 @@ impl Workload {
             let fixed = settings.node_ports.iter().find(|it| it.port == i64::from(*port));
             let node_port = fixed.filter(|_| settings.type_ != ServiceType::ClusterIp).map(|it| it.node_port);
             let name = format!("tcp-{port}");
-            json!({ "name": name, "port": port, "targetPort": port, "nodePort": node_port, "protocol": "TCP" })
+            let target = if self.kind == GatewayKind::Mesh { MESH_PORT } else { *port };
+            json!({ "name": name, "port": port, "targetPort": target, "nodePort": node_port, "protocol": "TCP" })
         };
         // For a NodePort Service the API server rejects them, which is better than an open port.
         let ranges = Some(&settings.load_balancer_source_ranges).filter(|it| is_external && !it.is_empty());
@@ -352,6 +360,7 @@ impl Workload {
         config
             .meta
             .extend(namespaced::split(&self.mesh_name).map(|it| ("lictor-namespace".to_owned(), it.0.to_owned())));
+        config.wan_address.clone_from(&self.wan_address);
         let mut env = login_variables(server_ca);
         env.push(document(lictor_pod::CONFIG_VARIABLE, &config));
         let mut ports = vec![port("lictor-health", HEALTH_PORT.into())];

@@ -105,15 +105,15 @@ fn check_namespace(snapshot: &Snapshot, datacenter: &ConsulDatacenter, resource:
     if !kind.is_namespaced() || is_admin(datacenter, namespace) {
         return Ok(());
     }
-    let is_acl = matches!(kind, Kind::AclPolicy | Kind::AclToken);
-    if !is_acl && !snapshot.is_member(datacenter, resource) {
+    let is_privileged = matches!(kind, Kind::AclPolicy | Kind::AclToken) || kind.is_peering();
+    if !is_privileged && !snapshot.is_member(datacenter, resource) {
         let datacenter = full_name(datacenter);
         let message = format!(
             "namespace {namespace:?} is not a member of ConsulDatacenter {datacenter}: add it to spec.inject.namespaces"
         );
         return Err(Problem::new(Reason::NotPermitted, message));
     }
-    if is_acl || is_restricted(datacenter, resource) && !is_of_one_service(resource) {
+    if is_privileged || is_restricted(datacenter, resource) && !is_of_one_service(resource) {
         let what = if resource.target == WILDCARD { "the destination \"*\"" } else { kind.name() };
         return Err(admin_only(datacenter, what));
     }
@@ -146,6 +146,12 @@ fn check_owner(datacenter: &ConsulDatacenter, resource: &Resource, owners: &Owne
 /// A namespaced name says who owns it. `trust: Any` does not apply: one namespace decides nothing for another.
 pub(super) fn check_scope(datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {
     let what = match split(&resource.target) {
+        _ if resource.kind == Kind::ExportedServices => {
+            match foreign_link(resource).filter(|_| !is_admin(datacenter, &resource.namespace)) {
+                Some(service) => format!("an export of {service:?}, which is not of this namespace,"),
+                None => return Ok(()),
+            }
+        }
         _ if !is_of_services(resource) && !is_gateway(resource) => return Ok(()),
         _ if is_admin(datacenter, &resource.namespace) => return Ok(()),
         Some((namespace, _)) if namespace == resource.namespace => match foreign_link(resource) {
@@ -160,9 +166,13 @@ pub(super) fn check_scope(datacenter: &ConsulDatacenter, resource: &Resource) ->
     Err(admin_only(datacenter, &what))
 }
 
-/// A service of another namespace behind a TerminatingGateway, which would receive its calls.
+/// A service of another namespace that is exported, or is behind a TerminatingGateway, which would receive its calls.
 fn foreign_link(resource: &Resource) -> Option<String> {
-    let body: Value = resource.body().filter(|_| resource.kind == Kind::TerminatingGateway)?.parse().ok()?;
+    let body: Value = resource
+        .body()
+        .filter(|_| matches!(resource.kind, Kind::TerminatingGateway | Kind::ExportedServices))?
+        .parse()
+        .ok()?;
     let mut names = body["Services"].as_array()?.iter().filter_map(|service| service["Name"].as_str());
     names.find(|name| split(name).is_none_or(|(namespace, _)| namespace != resource.namespace)).map(str::to_owned)
 }

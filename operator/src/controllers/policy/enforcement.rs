@@ -117,7 +117,7 @@ pub(crate) fn not_implemented(resource: &Resource) -> Option<Problem> {
     let effect = match resource.kind {
         _ if fields.is_empty() => return None,
         Kind::ServiceIntentions => {
-            "sources of peers are left out, and a JWT requirement denies if it is incomplete or for a wildcard destination"
+            "sameness groups are left out, and a JWT requirement denies if it is incomplete or for a wildcard destination"
         }
         Kind::IngressGateway if fields.iter().any(|field| field.ends_with(".sds")) => {
             let advice = "a listener with sds stays closed: use tls.enabled, or a Gateway with a certificate Secret";
@@ -169,16 +169,7 @@ impl Surveyor {
             return Ok(Err(Problem::new(Reason::NotPermitted, message)));
         }
         let Some(Declared { listed, .. }) = declared else { return Ok(Ok(())) };
-        if let Some(it) = listed.map(|it| &it.parameters)
-            && (it.proxy_protocol
-                || it.access_log
-                || !it.trusted_proxies.is_empty()
-                || it.min_tls_version.is_some()
-                || !it.upgrades.is_empty()
-                || it.idle_timeout.is_some())
-        {
-            let message = "the parameters upgrades, idleTimeout, proxyProtocol, trustedProxies, minTLSVersion and \
-                           accessLog apply only to a Gateway";
+        if let Some(Err(message)) = listed.map(|it| gateways::check_parameters(&it.parameters)) {
             return Ok(Err(Problem::new(Reason::NotImplemented, message)));
         }
         let withheld = if is_ingress { Vec::new() } else { gateways::links(pass, name).await?.withheld };

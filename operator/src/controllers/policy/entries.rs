@@ -161,10 +161,12 @@ impl Entries {
         let bypasses = slices.map(|slices| Bypasses::find(&self.workloads, &self.caches.pods.all(), &slices, entries));
         for outcome in outcomes.iter_mut().filter(|outcome| outcome.synced.is_ok()) {
             let check_coverage = |()| wildcards::check_coverage(outcome.resource, owners);
-            outcome.enforced = match audit::check(outcome.resource, entries).and_then(check_coverage) {
-                Ok(()) => enforcement(outcome.resource, &survey, bypasses.as_ref()),
-                problem => Some(problem),
-            };
+            let check_peers = |()| super::peer_sources::check(datacenter, outcome.resource);
+            outcome.enforced =
+                match audit::check(outcome.resource, entries).and_then(check_coverage).and_then(check_peers) {
+                    Ok(()) => enforcement(outcome.resource, &survey, bypasses.as_ref()),
+                    problem => Some(problem),
+                };
         }
         let reported = reporter.report(outcomes).await;
         Ok(if is_deleted || has_more { Progress::More } else { reported })

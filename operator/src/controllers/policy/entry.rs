@@ -9,6 +9,7 @@ use lictor_types::{Action, ConfigEntry, ConfigKind, SourceIntention};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::peer_sources;
 use super::resource::{Desired, Problem};
 use super::translate::WITHHELD;
 use super::wildcards::namespace_of;
@@ -55,9 +56,9 @@ pub(super) fn normalize_stored(kind: Kind, stored: &Value) -> Option<String> {
     if kind != Kind::ServiceIntentions {
         return parse(kind, stored).ok().map(|entry| json_of(&entry));
     }
-    let sources = Vec::<SourceIntention>::deserialize(&stored["Sources"]).ok()?;
+    let (sources, peers) = peer_sources::split(&stored["Sources"])?;
     let name = stored["Name"].as_str()?;
-    Some(intentions_json(name, &sources_json(name, sources)))
+    peer_sources::add(name, Some(intentions_json(name, &sources_json(name, sources))), &peers)
 }
 
 /// The normalized defaults of the service `name`: `written`, if any, with `protocol` unless it sets one.
@@ -95,7 +96,7 @@ pub(super) fn sources_json(destination: &str, mut sources: Vec<SourceIntention>)
 
 /// Validates translated intentions, and completes `desired`. Names may be `NAMESPACE_*` if `is_namespaced`.
 ///
-/// Conditions that sidecars cannot check fail closed: a source of a peer is left out, and one whose JWT requirement cannot
+/// Conditions that sidecars cannot check fail closed: a sameness group is left out, and one whose JWT requirement cannot
 /// be stored denies.
 pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: bool) -> Result<Desired, Problem> {
     let destination = body["Destination"]["Name"].as_str().unwrap_or_default().to_owned();
@@ -109,8 +110,12 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
         }
         let path = format!("spec.sources[{at}]");
         check_wildcard(written["Name"].as_str().unwrap_or_default(), &format!("{path}.name"), is_namespaced)?;
+        let peer = peer_sources::take_peer(written);
+        if peer.as_ref().is_some_and(|peer| !lictor_peering::names::is_label(peer)) {
+            return Err(Problem::invalid(format!("{path}.peer: must be the name of one peer, in lower case")));
+        }
         let source = source(written, &path, of_entry.as_ref(), destination.ends_with(WILDCARD), &mut desired)?;
-        if !names.insert(source.name.to_ascii_lowercase()) {
+        if !names.insert((peer.clone(), source.name.to_ascii_lowercase())) {
             return Err(Problem::invalid(format!("{path}.name: {:?} is listed twice", source.name)));
         }
         if !source.permissions.is_empty() {
@@ -119,7 +124,7 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
             }
             desired.http_field.get_or_insert(format!("{path}.permissions"));
         }
-        sources.push(source);
+        peer.map_or(&mut sources, |peer| desired.peer_sources.entry(peer).or_default()).push(source);
     }
     let body = (!sources.is_empty()).then(|| intentions_json(&destination, &sources_json(&destination, sources)));
     Ok(Desired { body, needs_mesh: true, ..desired })
@@ -128,12 +133,14 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
 /// Normalized intentions in which each source that needs a JWT denies, or `None` if none does. The servers refuse a JWT
 /// requirement for a service that is not HTTP, and its earlier intentions must not stay.
 pub(super) fn with_jwt_denied(body: &str) -> Option<String> {
+    let mut peers = peer_sources::of(Some(body));
     let body: Value = body.parse().ok()?;
     let (name, mut sources) = (body["Name"].as_str()?, Vec::<SourceIntention>::deserialize(&body["Sources"]).ok()?);
     let needs_jwt = |it: &SourceIntention| it.permissions.iter().any(|it| !intention_jwt::split(&it.http).1.is_empty());
-    sources.iter().find(|it| needs_jwt(it))?;
-    sources.iter_mut().filter(|it| needs_jwt(it)).for_each(deny);
-    Some(intentions_json(name, &sources_json(name, sources)))
+    let mut denied = sources.iter_mut().chain(peers.values_mut().flatten()).filter(|it| needs_jwt(it)).peekable();
+    denied.peek()?;
+    denied.for_each(deny);
+    peer_sources::add(name, Some(intentions_json(name, &sources_json(name, sources))), &peers)
 }
 
 fn deny(source: &mut SourceIntention) {

@@ -1,4 +1,4 @@
-//! Which ingress and terminating gateways the operator runs, and which services they may stand for.
+//! Which ingress, terminating and mesh gateways the operator runs, and which services they may stand for.
 //!
 //! Invariants
 //! - A gateway runs in the datacenter's namespace, so only a resource of an admin namespace shapes its pods.
@@ -23,6 +23,7 @@ use super::resource::{Desired, Problem, split_id};
 use super::snapshot::is_admin;
 use crate::controllers::ReconcileError;
 use crate::k8s::cluster;
+use crate::k8s::names::Names;
 use crate::servers::{ServerError, Servers};
 
 pub(crate) const GATEWAY_KINDS: &[Kind] = &[Kind::IngressGateway, Kind::TerminatingGateway];
@@ -127,6 +128,23 @@ pub(crate) fn may_run(datacenter: &ConsulDatacenter) -> bool {
     cluster::current().gateways.as_ref().is_some_and(|it| it.covers(&datacenter.namespace().unwrap_or_default()))
 }
 
+/// Fails if parameters are set that have no effect on these kinds.
+pub(crate) fn check_parameters(it: &GatewayParametersSpec) -> Result<(), &'static str> {
+    if it.proxy_protocol
+        || it.access_log
+        || !it.trusted_proxies.is_empty()
+        || it.min_tls_version.is_some()
+        || !it.upgrades.is_empty()
+        || it.idle_timeout.is_some()
+    {
+        return Err(
+            "the parameters upgrades, idleTimeout, proxyProtocol, trustedProxies, minTLSVersion and accessLog \
+                    apply only to a Gateway",
+        );
+    }
+    Ok(())
+}
+
 /// The gateways to run. `None` if the operator may run none, or has not listed the TerminatingGateways yet.
 pub(crate) async fn declared<'a>(pass: &Pass<'a>) -> Result<Option<Declarations<'a>>, ReconcileError> {
     if !may_run(pass.datacenter) {
@@ -153,7 +171,12 @@ pub(super) fn declarations<'a>(pass: &Pass<'a>) -> Declarations<'a> {
     let listed = &datacenter.spec.gateways;
     let ingress = listed.ingress.iter().map(|it| declare(GatewayKind::Ingress, &it.name, Some(it)));
     let terminating = listed.terminating.iter().map(|it| declare(GatewayKind::Terminating, &it.name, Some(it)));
-    let (mut gateways, mut is_complete) = (Vec::from_iter(ingress.chain(terminating)), true);
+    let mesh = listed.mesh.iter().map(|_| Declared {
+        name: Names::new(datacenter).mesh_gateway(),
+        ..declare(GatewayKind::Mesh, GatewayKind::Mesh.service_kind(), None)
+    });
+    let mut gateways = Vec::from_iter(mesh.chain(ingress).chain(terminating));
+    let mut is_complete = true;
     let decisions = authorize(snapshot, datacenter, &[Kind::TerminatingGateway], &Owners::new(), &|_| false);
     for decision in decisions.iter().filter(|it| is_admin(datacenter, &it.resource.namespace)) {
         let (resource, own) = (decision.resource, declare(GatewayKind::Terminating, &decision.resource.name, None));

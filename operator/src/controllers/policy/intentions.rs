@@ -5,11 +5,14 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_peering::PeerSources;
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespaced::{join, split};
 
 use super::authorize::{Owners, is_outside};
 use super::entry::intentions_json;
+use super::peer_sources;
 use super::plan::Entry;
 use super::resource::Resource;
 use super::wildcards::{self, Sources};
@@ -29,6 +32,8 @@ struct Wildcard<'a> {
     /// `None` while its spec is rejected and it has no entry of its own: each entry then keeps the sources that it has
     /// from this resource.
     sources: Option<Sources>,
+    /// Servers that store these also store wildcards, so they are never expanded.
+    peers: PeerSources,
     /// Whether it has an entry of its own.
     is_stored: bool,
     /// The expansion, which all destinations without a resource of their own share.
@@ -41,12 +46,21 @@ impl<'a, 's> Intentions<'a, 's> {
     }
 
     /// Adds the resource for all services of `namespace`. An accepted one replaces a rejected one.
-    pub(super) fn add(&mut self, namespace: &'a str, resource: &'a Resource, is_accepted: bool, stored: Option<&str>) {
+    pub(super) fn add(
+        &mut self,
+        datacenter: &ConsulDatacenter,
+        namespace: &'a str,
+        resource: &'a Resource,
+        is_accepted: bool,
+        stored: Option<&str>,
+    ) {
         let sources = is_accepted.then(|| resource.body().map(Sources::of).unwrap_or_default());
         let sources = sources.or_else(|| stored.map(Sources::of));
+        let peers = if is_accepted { peer_sources::desired(datacenter, resource) } else { peer_sources::of(stored) };
         let is_stored = stored.is_some();
         if is_accepted || !self.wildcards.contains_key(namespace) {
-            self.wildcards.insert(namespace, Wildcard { resource, sources, is_stored, expanded: OnceCell::new() });
+            self.wildcards
+                .insert(namespace, Wildcard { resource, sources, peers, is_stored, expanded: OnceCell::new() });
         }
     }
 
@@ -78,10 +92,16 @@ impl<'a, 's> Intentions<'a, 's> {
     pub(super) fn without(&self, destination: &str, stored: Option<&str>, holder: Option<&str>) -> Option<Entry> {
         if wildcards::namespace_of(destination).is_some() {
             let wildcard = self.wildcard(destination).filter(|_| self.stores_wildcards)?;
-            return Some(Entry { body: wildcard.sources.as_ref()?.unexpanded()?, owner: wildcard.resource.id() });
+            let body = peer_sources::add(destination, wildcard.sources.as_ref()?.unexpanded(), &wildcard.peers)?;
+            return Some(Entry { body, owner: wildcard.resource.id() });
         }
-        if let Some((holder, sources)) = holder.and_then(|it| Some((it, Sources::recover(stored?, destination)?))) {
-            return Some(Entry { body: self.merge(destination, Some(&sources), stored)?, owner: holder.to_owned() });
+        if let Some(holder) = holder {
+            let sources = stored.and_then(|stored| Sources::recover(stored, destination));
+            let peers = peer_sources::of(stored);
+            if sources.is_some() || !peers.is_empty() {
+                let body = peer_sources::add(destination, self.merge(destination, sources.as_ref(), stored), &peers)?;
+                return Some(Entry { body, owner: holder.to_owned() });
+            }
         }
         let needs_entry = self.services.contains(destination) && self.expands(destination, stored);
         let wildcard = self.wildcard(destination).filter(|_| needs_entry)?;

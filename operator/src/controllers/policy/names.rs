@@ -84,10 +84,10 @@ impl Scope<'_> {
     fn reference(&self, object: &mut Map<String, Value>, key: &str, path: &str, problems: &mut Vec<Problem>) {
         let (Some(name), Some(namespace)) = (string(object, key), string(object, NAMESPACE)) else { return };
         object.remove(NAMESPACE);
-        // A peer's names are its own.
         let is_remote = string(object, "peer").is_some_and(|peer| !peer.is_empty());
         let name = match (name.as_str(), namespace.as_str()) {
-            _ if is_remote => return,
+            // A peer may name its services in any manner.
+            _ if is_remote && name.contains(['_', '.']) => return,
             ("", "") => return,
             // A target defaults to the resource's service.
             ("", _) if key == "service" => self.name,

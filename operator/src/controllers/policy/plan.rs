@@ -14,6 +14,7 @@ use super::authorize::{Decision, Owners, authorize, check_scope};
 use super::budget::{self, Cost};
 use super::entry;
 use super::intentions::Intentions;
+use super::peer_sources;
 use super::protocols::{Declared, Protocols};
 use super::resource::{MIGRATE_ENTRY, Problem, Reason, Resource};
 use super::snapshot::{OwnerState, Snapshot};
@@ -194,6 +195,7 @@ pub(super) fn plan(inputs: Inputs<'_>) -> Plan<'_> {
 pub(super) fn request(datacenter: &ConsulDatacenter, write: &Write<'_>, entry: &Entry) -> Value {
     let mut request: Value = entry.body.parse().unwrap_or_default();
     request["Kind"] = json!(write.kind.entry_kind());
+    peer_sources::flatten(&mut request);
     if write.is_audited {
         audit::add_source(&mut request);
     }
@@ -282,7 +284,13 @@ impl<'a> Planner<'a> {
         for (resource, is_accepted) in decisions.iter().map(|it| (it.resource, it.verdict.is_ok())).chain(unassigned) {
             let Some(namespace) = inputs.wildcard_namespace(resource) else { continue };
             if is_accepted || resource.status.has_synced() && check_scope(datacenter, resource).is_ok() {
-                intentions.add(namespace, resource, is_accepted, inputs.own_body(resource.kind, &resource.target));
+                intentions.add(
+                    datacenter,
+                    namespace,
+                    resource,
+                    is_accepted,
+                    inputs.own_body(resource.kind, &resource.target),
+                );
             }
         }
     }
@@ -298,7 +306,7 @@ impl<'a> Planner<'a> {
                 .and_then(|declared| entry::with_protocol(target, resource.body(), declared.protocol))
                 .or_else(|| resource.body().map(str::to_owned)),
         };
-        let Some(body) = body else {
+        let Some(body) = peer_sources::add(target, body, &peer_sources::desired(inputs.datacenter, resource)) else {
             self.emptied.insert((kind, target));
             let message = if resource.body().is_some() {
                 "no service matches its sources yet"

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::{ApiResource, DynamicObject};
 use kube::{Api, Client, ResourceExt};
-use lictor_crds::policy::{INTENTIONS_MODE, Kind, VERSION};
+use lictor_crds::policy::{INTENTIONS_MODE, Kind, PEERING_VERSION, VERSION};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming};
 use serde::Deserialize;
 use serde_json::Value;
@@ -47,6 +47,8 @@ pub(crate) struct Resource {
     pub migrates: bool,
     /// The value of [`INTENTIONS_MODE`].
     pub intentions_mode: Option<String>,
+    /// The value of [`PEERING_VERSION`].
+    pub peering_version: Option<String>,
     /// What it writes, in lower case: the name of an entry or policy, `node/id` of an instance, or `namespace/name` of
     /// a token's Secret. Resources of one kind with the same target conflict. Known for most invalid resources too.
     pub target: String,
@@ -76,6 +78,8 @@ impl PartialEq for Written {
 pub(crate) struct Desired {
     /// Normalized JSON for the servers. `None` for intentions whose sources are all left out.
     pub body: Option<String>,
+    /// The sources of peers, which `body` omits.
+    pub peer_sources: lictor_peering::PeerSources,
     /// Paths of the fields that have no effect.
     pub unenforced: Vec<String>,
     /// Path of a field that only admin namespaces may set.
@@ -117,6 +121,7 @@ pub(crate) enum Reason {
     Audit,
     OutsideService,
     BudgetExceeded,
+    Disconnected,
 }
 
 impl Problem {
@@ -156,6 +161,7 @@ impl Resource {
             consul_datacenter: string(&spec["datacenter"]).filter(|_| kind == Kind::Registration),
             migrates: object.annotations().get(MIGRATE_ENTRY).is_some_and(|value| value == "true"),
             intentions_mode,
+            peering_version: object.annotations().get(PEERING_VERSION).cloned(),
             target,
             desired,
             // An unreadable status is overwritten like an absent one.
@@ -237,10 +243,14 @@ fn read_spec(
     let desired = translate::translate(kind, spec).and_then(|(body, desired)| match kind {
         Kind::Registration => registrations::check(body, desired),
         Kind::AclPolicy | Kind::AclToken => super::acl::check(kind, name, &body, desired),
+        _ if kind.is_peering() => super::peerings::check(name, &body, desired),
         Kind::ServiceIntentions => entry::intentions(body, desired, is_namespaced),
         _ => entry::normalize(kind, name, body, desired),
     });
-    let desired = desired.map(|it| Desired { cost: Cost::of(kind, it.body.as_deref().unwrap_or_default()), ..it });
+    let desired = desired.map(|it| {
+        let body = super::peer_sources::add(&target, it.body.clone(), &it.peer_sources);
+        Desired { cost: Cost::of(kind, &body.unwrap_or_default()), ..it }
+    });
     (target.to_ascii_lowercase(), desired)
 }
 

@@ -50,9 +50,9 @@ impl Snapshot {
         }
         let namespace = self.namespaces.get(&resource.namespace);
         let named = resource.datacenter.as_ref().or_else(|| namespace?.annotations.get(DATACENTER));
-        // The catalog is not replicated.
-        let is_local = resource.kind == Kind::Registration;
-        let stays = is_local && (named.is_some() || resource.consul_datacenter.is_some());
+        // The catalog and peerings are not replicated.
+        let is_local = resource.kind == Kind::Registration || resource.kind.is_peering();
+        let stays = resource.kind.is_peering() || is_local && (named.is_some() || resource.consul_datacenter.is_some());
         let is_named = |it: &ConsulDatacenter| match (named, &resource.consul_datacenter) {
             (Some(name), _) => it.name_any() == *name || full_name(it) == *name,
             (None, Some(name)) => it.spec.datacenter == *name,

@@ -9,7 +9,7 @@ use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_runtime::Clock;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::pass::Progress;
 use super::resource::{self, Problem, Resource};
@@ -18,6 +18,7 @@ use crate::k8s::events::Events;
 
 const SYNCED: &str = "Synced";
 const ENFORCED: &str = "Enforced";
+const ACTIVE: &str = "Active";
 const REGISTERED: &str = "Registered";
 /// Maximum status updates per pass, besides those of written resources, so that a backlog delays no deletion.
 const UPDATES_MAX: usize = 20;
@@ -29,6 +30,18 @@ pub(crate) struct Status {
     observed_generation: Option<i64>,
     last_synced_time: Option<String>,
     conditions: Vec<Condition>,
+    #[serde(flatten)]
+    token: TokenStatus,
+}
+
+/// The token that a PeeringAcceptor or PeeringDialer last synced.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct TokenStatus {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub latest_peering_version: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -50,6 +63,10 @@ pub(crate) struct Outcome<'a> {
     pub is_written: bool,
     /// `None` keeps the condition as it is.
     pub enforced: Option<Result<(), Problem>>,
+    /// Whether a peer is connected. `None` keeps the condition as it is.
+    pub active: Option<Result<(), Problem>>,
+    /// `None` keeps it as it is.
+    pub token: Option<TokenStatus>,
 }
 
 /// Writes statuses and publishes Events.
@@ -83,7 +100,7 @@ impl Status {
 
 impl<'a> Outcome<'a> {
     pub(crate) fn new(resource: &'a Resource, synced: Result<String, Problem>) -> Self {
-        Self { resource, synced, is_written: false, enforced: None }
+        Self { resource, synced, is_written: false, enforced: None, active: None, token: None }
     }
 
     /// The outcome while the servers cannot be reached. An outage changes no status that describes the current spec.
@@ -119,7 +136,10 @@ impl<'a> Outcome<'a> {
             Some(enforced) => conditions.push(condition(ENFORCED, enforced.as_ref().map(|()| ""), false)),
             None => conditions.extend(old.condition(ENFORCED).cloned()),
         }
-        Status { observed_generation: old.observed_generation, last_synced_time, conditions }
+        let active = self.active.as_ref().map(|active| condition(ACTIVE, active.as_ref().map(|()| ""), false));
+        conditions.extend(active.or_else(|| old.condition(ACTIVE).cloned()));
+        let token = self.token.as_ref().unwrap_or(&old.token).clone();
+        Status { observed_generation: old.observed_generation, last_synced_time, conditions, token }
     }
 }
 

@@ -232,6 +232,7 @@ impl Backend for Store {
             _ if state.is_down => Err(Fault::Unreachable),
             Method::GET => state.read(path),
             Method::PUT => state.put(path, &body, cas),
+            Method::POST => state.peer(path, &body),
             _ if state.needs_http(path) => Err(Fault::Status(500, "L7 intentions need the protocol")),
             _ => Ok(state.delete(path, cas).into()),
         }
@@ -248,10 +249,20 @@ impl ServerState {
             }
             "/v1/operator/service-claims" => return Err(Fault::Status(404, "")),
             "/v1/acl/policies" => "/v1/acl/policy/".to_owned(),
-            "/v1/acl/roles" | "/v1/acl/tokens" => format!("{}/", path.trim_end_matches('s')),
+            "/v1/acl/roles" | "/v1/acl/tokens" | "/v1/peerings" => format!("{}/", path.trim_end_matches('s')),
             _ => format!("{path}/"),
         };
         Ok(self.entries.iter().filter(|(at, _)| at.starts_with(&prefix)).map(|(_, entry)| entry.clone()).collect())
+    }
+
+    fn peer(&mut self, path: &str, body: &Value) -> Result<Value, Fault> {
+        if body["PeeringToken"] == "spent" {
+            return Err(Fault::Status(403, "invalid peering establishment secret"));
+        }
+        let name = body["PeerName"].as_str().unwrap_or_default();
+        self.writes.push(format!("POST {path}"));
+        self.store(format!("/v1/peering/{name}"), json!({ "Name": name, "Meta": body["Meta"], "State": "ACTIVE" }));
+        Ok(json!({ "PeeringToken": format!("token-{}", self.index) }))
     }
 
     fn put(&mut self, path: &str, body: &Value, cas: Option<u64>) -> Result<Value, Fault> {

@@ -9,6 +9,7 @@ mod entries;
 mod federation;
 mod gateways;
 mod names;
+mod peerings;
 mod protocols;
 mod stored_wildcards;
 mod teams;

@@ -5,6 +5,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::PodSpec;
+use lictor_peering::mesh::target_datacenter;
+use lictor_peering::names::is_label;
 use lictor_types::namespaced;
 
 use super::annotations::{Annotation, Annotations, UPSTREAMS};
@@ -28,6 +30,7 @@ pub(super) struct Upstream {
     pub port: u16,
     /// Whether the entry names a container port, which is then not a port of the application.
     pub has_named_port: bool,
+    /// Or `PEER.peer`, so that an earlier sidecar finds no instance rather than a local one.
     pub datacenter: Option<String>,
     /// The listen address, unless it is 127.0.0.1.
     pub address: Option<IpAddr>,
@@ -40,6 +43,7 @@ struct Target<'a> {
     name: &'a str,
     scope: Scope<'a>,
     datacenter: Option<&'a str>,
+    peer: Option<&'a str>,
 }
 
 /// How a target's name becomes a mesh name.
@@ -100,8 +104,10 @@ fn parse(
     let mut parts = fields(entry).into_iter().peekable();
     let is_query = parts.next_if_eq(&"prepared_query").is_some();
     let (Some(target), Some(port)) = (parts.next(), parts.next()) else { return Err(malformed()) };
-    let Target { name, scope, datacenter } = parse_target(target).map_err(invalid)?;
+    let Target { name, scope, datacenter, peer } = parse_target(target).map_err(invalid)?;
     let mesh_name = match (scope, namespace.filter(|_| !is_query)) {
+        // The peer's naming may differ from ours.
+        (Scope::Own, None) if peer.is_some() && is_catalog_name(name) => name.to_owned(),
         (Scope::Catalog, _) if is_catalog_name(name) => name.to_owned(),
         (Scope::Catalog, _) => return Err(invalid("a name has lowercase letters, digits, dashes and underscores")),
         (Scope::Own, Some(_)) if namespaced::split(name).is_some() && is_catalog_name(name) => name.to_owned(),
@@ -134,6 +140,11 @@ fn parse(
                 upstream.address = Some(address.ok_or_else(|| invalid(problem))?);
             }
             Some(("mesh_gateway_mode", "none")) => {}
+            Some(("mesh_gateway_mode", "remote")) if peer.is_some() => {}
+            Some(("mesh_gateway_mode", "local")) if peer.is_some() => annotations.warn(format!(
+                "annotation {}: mesh_gateway_mode of {name:?} has no effect: set meshGateway.mode in ProxyDefaults",
+                listed.key
+            )),
             Some(("mesh_gateway_mode", "local" | "remote")) => annotations.warn(format!(
                 "annotation {}: mesh_gateway_mode of {name:?} has no effect: the sidecar dials instances directly",
                 listed.key
@@ -149,6 +160,10 @@ fn parse(
             listed.error(format!("invalid datacenter name {name:?}: expected an entry such as \"api:9090:dc2\""))
         );
     }
+    if peer.is_some() && (is_query || upstream.datacenter.is_some()) {
+        return Err(invalid("a peer excludes a datacenter and a prepared query"));
+    }
+    upstream.datacenter = peer.map(target_datacenter).or(upstream.datacenter);
     Ok(upstream)
 }
 
@@ -162,11 +177,12 @@ fn fields(entry: &str) -> Vec<&str> {
     entry.split(is_separator).map(str::trim).collect()
 }
 
-/// Parses `api`, `api.NAMESPACE[.PARTITION]`, `api.svc.NAMESPACE.ns.dc2.dc` or `api.service.consul`.
+/// Parses `api`, `api.NAMESPACE[.PARTITION]`, `api.svc.NAMESPACE.ns.dc2.dc`, `api.svc.east.peer` or
+/// `api.service[.east.peer].consul`.
 fn parse_target(target: &str) -> Result<Target<'_>, &'static str> {
     const PARTITION: &str = "partitions other than \"default\" are not supported; expected NAME or NAME.NAMESPACE";
     let labels: Vec<&str> = target.split('.').collect();
-    let mut target = Target { name: labels[0], scope: Scope::Own, datacenter: None };
+    let mut target = Target { name: labels[0], scope: Scope::Own, datacenter: None, peer: None };
     match labels[1..] {
         [] => {}
         ["svc", ref rest @ ..] => {
@@ -176,12 +192,16 @@ fn parse_target(target: &str) -> Result<Target<'_>, &'static str> {
                     [name, "ns"] => target.scope = Scope::Namespace(name),
                     ["default", "ap"] => {}
                     [_, "ap"] => return Err(PARTITION),
-                    [_, "peer"] => return Err("cluster peering is not supported"),
-                    _ => return Err("expected NAME.svc or NAME.svc.DATACENTER.dc"),
+                    [name, "peer"] if is_label(name) => target.peer = Some(name),
+                    _ => return Err("expected NAME.svc, NAME.svc.PEER.peer or NAME.svc.DATACENTER.dc"),
                 }
             }
         }
         ["service", "consul"] => target.scope = Scope::Catalog,
+        ["service", peer, "peer", "consul"] if is_label(peer) => {
+            target.scope = Scope::Catalog;
+            target.peer = Some(peer);
+        }
         [namespace] | [namespace, "default"] => target.scope = Scope::Namespace(namespace),
         _ => return Err(PARTITION),
     }

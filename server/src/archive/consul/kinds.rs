@@ -15,7 +15,7 @@ pub(super) const AUTH_METHOD: u8 = 27;
 
 /// Why the mesh CA and other per-cluster rows are not imported.
 const OWN: &str = "this cluster has its own";
-const NO_PEERS: &str = "cluster peering is not supported";
+const NO_PEERS: &str = "peerings are not imported; peer again";
 const REASSIGNED: &str = "virtual IPs are reassigned";
 const ENTERPRISE: &str = "Consul Enterprise only";
 

@@ -105,7 +105,7 @@ impl Row {
     fn other_tenancy(&self) -> Option<&'static str> {
         let is_default = |name: &&str| matches!(self.text(name), "" | "default");
         if PEERS.iter().any(|name| !self.text(name).is_empty()) {
-            return Some("it belongs to a peer, and cluster peering is not supported");
+            return Some("it belongs to a peer, and peerings are not imported");
         }
         (!TENANCY_FIELDS.iter().all(is_default))
             .then_some("it is in a namespace or partition of Consul Enterprise, which Lictor does not support")

@@ -44,10 +44,10 @@ pub(crate) struct GatewayFlags {
     #[arg(long, value_name = "IP:PORT", default_value = ":8443", value_parser = listened)]
     address: SocketAddr,
     /// Address at which peers reach a mesh gateway, such as a load balancer's. Defaults to -address.
-    #[arg(long, value_name = "HOST:PORT", value_parser = wan_address, hide = true)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = wan_address)]
     wan_address: Option<Address>,
     /// Port on which a mesh gateway passes local calls on to peers. Do not expose it to them.
-    #[arg(long, value_name = "PORT", default_value_t = lictor_pod::gateway::EGRESS_PORT, hide = true)]
+    #[arg(long, value_name = "PORT", default_value_t = lictor_pod::gateway::EGRESS_PORT)]
     egress_port: u16,
     /// Register the gateway with the local agent while it runs. Sidecars find only a registered terminating gateway.
     #[arg(long)]
@@ -72,14 +72,11 @@ pub(crate) struct GatewayFlags {
 enum Kind {
     Ingress,
     Terminating,
-    #[value(hide = true)]
     Mesh,
 }
 
-pub(crate) fn wan_address(address: &str) -> Result<Address, &'static str> {
-    let parts = address.rsplit_once(':').filter(|_| lictor_peering::names::is_address(address));
-    let parsed = parts.and_then(|(host, port)| Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?)));
-    parsed.ok_or("expected HOST:PORT")
+fn wan_address(address: &str) -> Result<Address, &'static str> {
+    lictor_peering::names::split_address(address).ok_or("expected HOST:PORT")
 }
 
 pub(crate) fn run(flags: GatewayFlags) -> Result<Output, Failure> {

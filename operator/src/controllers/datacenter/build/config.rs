@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Decision, Naming};
+use lictor_types::gateway::KIND_MESH_GATEWAY;
 use serde_json::{Value, json};
 
 use crate::controllers::datacenter::features;
 use crate::controllers::datacenter::keys::Keys;
 use crate::k8s::cluster;
-use crate::k8s::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
+use crate::k8s::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, PEERING_PORT, RPC_PORT, owned_metadata};
 
 /// Mount paths in the server container. They cannot be under `/lictor`, which is the binary.
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/lictor/config";
@@ -96,6 +97,11 @@ pub(super) fn settings(datacenter: &ConsulDatacenter) -> Value {
     if spec.dns.enabled {
         settings["addresses"]["dns"] = json!(any);
     }
+    if spec.gateways.mesh.is_some() {
+        settings["addresses"]["grpc_tls"] = json!(any);
+        settings["ports"]["grpc_tls"] = json!(PEERING_PORT);
+        settings["peering"] = json!({ "through_mesh_gateways": true });
+    }
     super::wan::close_until_restored(datacenter, &mut settings);
     settings
 }
@@ -120,6 +126,11 @@ pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
     bindings.extend(
         gateways.map(|it| json!({ "namespace": names.namespace, "service_account": it.name, "services": [it.name] })),
     );
+    if datacenter.spec.gateways.mesh.is_some() {
+        let account = names.mesh_gateway();
+        bindings
+            .push(json!({ "namespace": names.namespace, "service_account": account, "services": [KIND_MESH_GATEWAY] }));
+    }
     let mut content = json!({
         "api_server": cluster::current().api_server,
         "ca_file": format!("{ACCOUNT_DIRECTORY}/ca.crt"),

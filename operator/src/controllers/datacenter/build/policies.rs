@@ -10,9 +10,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use lictor_crds::v1alpha1::ConsulDatacenter;
-use lictor_pod::gateway::OWNER_LABEL;
+use lictor_pod::gateway::{NAME_LABEL, OWNER_LABEL};
 
-use crate::k8s::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
+use crate::k8s::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, PEERING_PORT, RPC_PORT, owned_metadata};
 
 /// LAN and WAN gossip ports. Gossip uses both TCP and UDP.
 const GOSSIP_PORTS: [i32; 2] = [8301, 8302];
@@ -76,16 +76,22 @@ pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
         from,
         ports: Some(ports),
     };
+    let mut ingress = vec![
+        rule(gossip, Some(members.clone())),
+        rule(vec![port(RPC_PORT, "TCP")], Some(members.into_iter().chain(sidecars).collect())),
+        rule(public, None),
+    ];
+    if datacenter.spec.gateways.mesh.is_some() {
+        let pods = matching(BTreeMap::from([(NAME_LABEL.to_owned(), names.mesh_gateway())]));
+        let gateway = NetworkPolicyPeer { pod_selector: Some(pods), ..NetworkPolicyPeer::default() };
+        ingress.push(rule(vec![port(PEERING_PORT, "TCP")], Some(vec![gateway])));
+    }
     NetworkPolicy {
         metadata: owned_metadata(datacenter, names.server()),
         spec: Some(NetworkPolicySpec {
             pod_selector: Some(matching(names.selector())),
             policy_types: Some(vec!["Ingress".to_owned()]),
-            ingress: Some(vec![
-                rule(gossip, Some(members.clone())),
-                rule(vec![port(RPC_PORT, "TCP")], Some(members.into_iter().chain(sidecars).collect())),
-                rule(public, None),
-            ]),
+            ingress: Some(ingress),
             ..NetworkPolicySpec::default()
         }),
     }

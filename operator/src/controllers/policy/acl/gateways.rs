@@ -1,4 +1,4 @@
-//! The ACL policies of the ingress and terminating gateways that the operator runs.
+//! The ACL policies of the ingress, terminating and mesh gateways that the operator runs.
 //!
 //! A pod's token may not register a gateway, so each gets `service:write` on its own name. A terminating gateway also gets
 //! it on exactly its linked services, whose certificates it presents.
@@ -44,8 +44,12 @@ pub(super) async fn sync(
                 links(pass, &gateway.mesh_name).await?.granted.into_iter().filter(|it| *it != gateway.mesh_name),
             );
         }
-        let rules: String =
+        let mut rules: String =
             services.iter().map(|it| format!("service {} {{ policy = \"write\" }}\n", json!(it))).collect();
+        if gateway.kind == GatewayKind::Mesh {
+            // With `mesh`, an exposed process could rewrite the address table.
+            rules.push_str("mesh_gateway = \"write\"\n");
+        }
         let name = format!("lictor-gateway-{datacenter}-{}", gateway.name);
         let mut path = "/v1/acl/policy".to_owned();
         // The servers refuse the name of a policy that is not ours.

@@ -1,11 +1,8 @@
 //! Syncs `ConsulACLToken` resources to ACL tokens and Secrets. A token's accessor ID is its resource's UID.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use lictor_crds::policy::Kind;
 use lictor_runtime::{Rng, SystemRng};
@@ -15,14 +12,13 @@ use serde_json::{Value, json};
 use super::{AclEntry, description, issued, spec};
 use crate::controllers::ReconcileError;
 use crate::controllers::policy::authorize::{Decision, Owners, authorize};
+use crate::controllers::policy::owned_secret::{self, Content, OWNER};
 use crate::controllers::policy::pass::{Pass, split_rejection};
 use crate::controllers::policy::resource::{Problem, Reason, Resource, split_id};
 use crate::controllers::policy::status::{Outcome, stored_in};
 use crate::k8s::digest::digest;
 
 const KINDS: &[Kind] = &[Kind::AclToken];
-/// The Secret's annotation with the resource that it belongs to.
-const OWNER: &str = "lictor.dev/owner";
 /// The Secret's annotation with a digest of the token that the operator wrote, which shows an edit.
 const DIGEST: &str = "lictor.dev/token-digest";
 /// The Secret's key.
@@ -169,39 +165,13 @@ fn is_current(token: &Value, request: &Value) -> bool {
         && lists.iter().all(|(list, key)| names(token, list, key) == names(request, list, key))
 }
 
-/// Writes `token` to the Secret, unless that has changed since `old` was read.
 async fn deliver(
     secrets: &Api<Secret>,
     resource: &Resource,
     token: &str,
     old: Option<&Secret>,
 ) -> Result<(), ReconcileError> {
-    let (namespace, name) = split_id(&resource.target);
-    // An owner reference cannot cross namespaces.
-    let owner = (namespace == resource.namespace).then(|| OwnerReference {
-        api_version: resource.kind.api_version(),
-        kind: resource.kind.name().to_owned(),
-        name: resource.name.clone(),
-        uid: resource.uid.clone(),
-        ..OwnerReference::default()
-    });
-    let secret = Secret {
-        metadata: ObjectMeta {
-            name: Some(name.to_owned()),
-            annotations: Some(BTreeMap::from([
-                (OWNER.to_owned(), resource.id()),
-                (DIGEST.to_owned(), digest(&json!(token))),
-            ])),
-            owner_references: owner.map(|owner| vec![owner]),
-            resource_version: old.and_then(ResourceExt::resource_version),
-            ..ObjectMeta::default()
-        },
-        data: Some(BTreeMap::from([(KEY.to_owned(), ByteString(token.into()))])),
-        ..Secret::default()
-    };
-    match old {
-        Some(_) => secrets.patch(name, &PatchParams::default(), &Patch::Merge(&secret)).await?,
-        None => secrets.create(&PostParams::default(), &secret).await?,
-    };
+    let content = Content { id: &resource.target, key: KEY, value: token, annotation: (DIGEST, digest(&json!(token))) };
+    owned_secret::write(secrets, resource, content, old).await?;
     Ok(())
 }

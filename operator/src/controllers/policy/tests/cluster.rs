@@ -82,12 +82,13 @@ impl MeshCluster {
         self.caches.services.seed(namespace, name, Some(CachedService::from(&service)));
     }
 
-    /// The stored sources of `destination`, as `+allowed -denied ?by-request`.
+    /// The stored sources of `destination`, as `+allowed -denied ?by-request +of@peer`.
     pub(super) fn sources(&self, destination: &str) -> String {
         let entry = self.servers.entry(&format!("/v1/config/service-intentions/{destination}"));
         let sources = entry["Sources"].as_array().into_iter().flatten().map(|source| {
             let sign = source["Action"].as_str().map_or('?', |action| if action == "allow" { '+' } else { '-' });
-            format!("{sign}{}", source["Name"].as_str().expect("a name"))
+            let peer = source["Peer"].as_str().map(|peer| format!("@{peer}")).unwrap_or_default();
+            format!("{sign}{}{peer}", source["Name"].as_str().expect("a name"))
         });
         Vec::from_iter(sources).join(" ")
     }

@@ -58,7 +58,7 @@ async fn every_field_that_names_a_service_gets_its_namespace() {
             failover,
             json!({ "/Failover/*/Targets/0/Service": "shop_b", "/Failover/*/Targets/1/Service": "db" }),
         ),
-        (ServiceResolver, "shop/api", failover, json!({ "/Failover/*/Targets/2/Service": "c" })),
+        (ServiceResolver, "shop/api", failover, json!({ "/Failover/*/Targets/2/Service": "shop_c" })),
         (ServiceDefaults, "shop/api", overrides, json!({ "/UpstreamConfig/Overrides/0/Name": "shop_db" })),
         (ServiceDefaults, "shop/api", overrides, json!({ "/UpstreamConfig/Overrides/1/Name": "default_db" })),
         (

@@ -136,8 +136,8 @@ fn map_keys_stay_and_default_tenancy_and_zero_values_are_dropped() {
 fn conditions_that_sidecars_cannot_check_grant_nothing() {
     const JWT: &str = "jwt: {providers: [{name: sso}]}";
     let sources = |rest: &str| desired(ServiceIntentions, "a", &format!("{{destination: {{name: api}}, {rest}}}"));
-    let (body, notes) = sources("sources: [{name: web, peer: east, action: allow}]");
-    assert_eq!((body, notes.unenforced), (Value::Null, vec!["spec.sources[0].peer".to_owned()]));
+    let (body, notes) = sources("sources: [{name: web, samenessGroup: east, action: allow}]");
+    assert_eq!((body, notes.unenforced), (Value::Null, vec!["spec.sources[0].samenessGroup".to_owned()]));
 
     let web = "sources: [{name: web, action: allow}]";
     for spec in [

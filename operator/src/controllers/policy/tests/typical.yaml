@@ -167,3 +167,17 @@ spec:
   policies: [shop-settings]
   serviceIdentities: [deploy]
   secretName: deploy-token
+---
+apiVersion: consul.hashicorp.com/v1alpha1
+kind: PeeringAcceptor
+metadata: {name: west, namespace: consul}
+spec:
+  peer:
+    secret: {name: peering-token, key: data, backend: kubernetes}
+---
+apiVersion: consul.hashicorp.com/v1alpha1
+kind: PeeringDialer
+metadata: {name: east, namespace: consul}
+spec:
+  peer:
+    secret: {name: peering-token, key: data, backend: kubernetes}

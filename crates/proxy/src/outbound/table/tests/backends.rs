@@ -351,6 +351,19 @@ async fn plan_leads_no_request_or_connection_beyond_the_reach_of_its_backend() {
 }
 
 #[tokio::test]
+async fn peers_service_is_within_reach_only_by_a_grant() {
+    // A permitted target has no instance.
+    for (service, status) in [("blog_orders", "503"), ("shop_orders", "500"), ("orders", "500")] {
+        let gateway = Gateway::start();
+        *gateway.plans.plan.lock() =
+            UpstreamPlan { protocol: Protocol::Http, ..UpstreamPlan::direct(service, "east.peer", &[]) };
+        let row = json!({"id": "side", "chain": "blog_side", "target": {"type": "Catalog"}, "reach": ["blog_*"]});
+        gateway.set([route("blog", json!([rule("/", "side")])), backend(row)]);
+        assert_eq!(gateway.status("/").await, status, "{service}");
+    }
+}
+
+#[tokio::test]
 async fn byte_streams_are_routed_by_server_name() {
     let gateway = Gateway::start();
     let (named, other) = (Application::start(&gateway.tasks).await, Application::start(&gateway.tasks).await);

@@ -54,7 +54,7 @@ fn invalid_names_and_ports_are_rejected_with_fix() {
         ("lictor.dev/upstreams", "api:8080", "which is also a service port"),
         ("lictor.dev/upstreams", "api:1:dc 2", "invalid datacenter name \"dc 2\""),
         ("lictor.dev/upstreams", "api:1:dc2,api:2:dc2", "service \"api\" is used twice"),
-        ("connect-service-upstreams", "api.svc.east.peer:1", "peering is not supported"),
+        ("connect-service-upstreams", "api.svc.east.peer:1:dc2", "a peer excludes a datacenter"),
         ("connect-service-upstreams", "api.team:1", "other than \"default\""),
         ("connect-service-upstreams", "api:1:local_bind_address=0.0.0.0", "must be on loopback"),
         ("connect-service", "web,admin", "give one port for each service"),

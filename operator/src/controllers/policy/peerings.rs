@@ -1,0 +1,290 @@
+//! The job that syncs `PeeringAcceptor` and `PeeringDialer` resources.
+//!
+//! A peering records its resource and its token in its meta, so a pass needs no memory of an earlier one.
+//!
+//! Invariants
+//! - A missing Secret or a bad token leaves a working peering alone.
+//! - A peering or a Secret that the resource did not create is never overwritten.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use http::Method;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, ResourceExt};
+use lictor_crds::policy::{Kind, PEERING_VERSION};
+use lictor_peering::names::is_label;
+use lictor_pod::gateway::GatewayKind;
+use lictor_runtime::transport::Boxed;
+use lictor_runtime::{Rng, SystemRng};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::authorize::{Decision, Owners, authorize};
+use super::enforcement::SharedSurvey;
+use super::gateways;
+use super::owned_secret::{self, Content};
+use super::pass::{Job, Pass, Progress};
+use super::resource::{Desired, Problem, Reason, Resource};
+use super::status::{Outcome, TokenStatus, stored_in};
+use crate::controllers::ReconcileError;
+use crate::k8s::digest::digest;
+use crate::servers::{Request, ServerError};
+
+const KINDS: &[Kind] = &[Kind::PeeringAcceptor, Kind::PeeringDialer];
+/// The meta key with the resource's kind and ID.
+const OWNER: &str = "lictor-owner";
+/// The meta key with a random ID of an acceptor's token, or a digest of a dialer's.
+const TOKEN: &str = "lictor-token";
+/// The meta key with the [`PEERING_VERSION`] of an acceptor's token.
+const VERSION: &str = "lictor-version";
+/// The Secret's annotation that ties its token to [`TOKEN`]. It differs after an edit, a restore or an interrupted pass.
+const TOKEN_DIGEST: &str = "lictor.dev/peering-token-digest";
+/// How long the servers may take to reach a peer.
+const DIAL_LIMIT: Duration = Duration::from_secs(8);
+
+/// The job.
+pub(super) struct Peerings {
+    survey: SharedSurvey,
+    /// Whether the last pass found neither resources nor peerings of theirs.
+    is_idle: bool,
+}
+
+/// A peering on the servers. All fields are empty if there is none.
+#[derive(Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Stored {
+    name: String,
+    state: String,
+    last_error: String,
+    meta: BTreeMap<String, String>,
+}
+
+/// One valid resource, with its peering and its Secret.
+struct Side<'a> {
+    pass: &'a Pass<'a>,
+    resource: &'a Resource,
+    stored: &'a Stored,
+    version: u64,
+    secrets: Api<Secret>,
+    name: String,
+    key: String,
+    secret: Option<Secret>,
+}
+
+/// Validates the translated spec of the resource `name`, and completes `desired`.
+pub(super) fn check(name: &str, body: &Value, desired: Desired) -> Result<Desired, Problem> {
+    if !is_label(name) {
+        return Err(Problem::invalid("metadata.name: the name of a peer has at most 63 characters and no dots"));
+    }
+    let secret = &body["Peer"]["Secret"];
+    if !secret["Name"].as_str().unwrap_or_default().split('.').all(is_label) {
+        return Err(Problem::invalid(format!("spec.peer.secret.name: {} is not the name of a Secret", secret["Name"])));
+    }
+    Ok(Desired { body: Some(json!([secret["Name"], secret["Key"]]).to_string()), ..desired })
+}
+
+impl Job for Peerings {
+    fn name(&self) -> &'static str {
+        "peerings"
+    }
+
+    fn kinds(&self) -> &'static [Kind] {
+        KINDS
+    }
+
+    fn interval(&self) -> Duration {
+        Duration::from_secs(5)
+    }
+
+    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>> {
+        Box::pin(self.sync(pass))
+    }
+}
+
+impl Peerings {
+    pub(super) fn new(survey: SharedSurvey) -> Self {
+        Self { survey, is_idle: false }
+    }
+
+    async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
+        let Pass { snapshot, datacenter, servers, reporter } = *pass;
+        let has_resources = snapshot.resources_of(datacenter, KINDS).len() > 0;
+        if self.is_idle && !has_resources {
+            return Ok(Progress::Done);
+        }
+        let stored: Vec<Stored> = match servers.get("/v1/peerings", &[]).await {
+            // The servers are of an earlier release.
+            Err(ServerError::Refused { status: 404, .. }) => Vec::new(),
+            listed => listed?,
+        };
+        self.is_idle = !has_resources && stored.iter().all(|it| it.owner().is_none());
+        for peering in &stored {
+            let Some((kind, id)) = peering.owner() else { continue };
+            let owner_state = snapshot.owner_state(datacenter, kind, id, &|resource| resource.name == peering.name);
+            if pass.may_delete(kind, id, owner_state).await? {
+                servers.delete(&format!("/v1/peering/{}", peering.name), &[]).await?;
+                tracing::info!(peer = peering.name, owner = id, "deleted peering");
+            }
+        }
+        let find = |resource: &Resource| stored.iter().find(|it| it.name == resource.name).cloned().unwrap_or_default();
+        let mut syncs = Vec::new();
+        for decision in authorize(snapshot, datacenter, KINDS, &Owners::new(), &|it| find(it).is_of(it)) {
+            syncs.push(self.sync_resource(pass, find(decision.resource), decision));
+        }
+        // Side by side, because an unreachable peer takes seconds.
+        Ok(reporter.report(join_all(syncs).await).await)
+    }
+
+    async fn sync_resource<'a>(&self, pass: &Pass<'_>, stored: Stored, decision: Decision<'a>) -> Outcome<'a> {
+        let Decision { resource, verdict, .. } = decision;
+        let mut outcome = Outcome::new(resource, Ok(stored_in(pass.datacenter)));
+        let synced = async {
+            verdict?;
+            let mut side = Side::read(pass, resource, &stored).await?;
+            let is_written = match resource.kind {
+                Kind::PeeringDialer => side.dial().await?,
+                _ => side.accept().await.map_err(|problem| self.explain(pass, problem))?,
+            };
+            Ok((is_written, side.status()))
+        };
+        match synced.await {
+            Ok((is_written, token)) => {
+                outcome.is_written = is_written;
+                outcome.token = Some(token);
+            }
+            Err(problem) => outcome.synced = Err(problem),
+        }
+        let is_redialled = outcome.is_written && resource.kind == Kind::PeeringDialer;
+        outcome.active =
+            Some(if stored.is_of(resource) && !is_redialled { stored } else { Stored::default() }.activity());
+        outcome
+    }
+
+    /// Names the mesh gateway's trouble, if that is why the servers generate no token.
+    fn explain(&self, pass: &Pass<'_>, problem: Problem) -> Problem {
+        let cause = match gateways::declarations(pass).gateways.iter().find(|it| it.kind == GatewayKind::Mesh) {
+            _ if problem.reason != Reason::ConsulAgentError => None,
+            None => Some("set spec.gateways.mesh of the ConsulDatacenter".to_owned()),
+            Some(_) if !gateways::may_run(pass.datacenter) => Some("set the chart value gateways.enabled".to_owned()),
+            Some(gateway) => self.survey.failure_of(&gateway.mesh_name),
+        };
+        cause.map_or(problem, |cause| Problem::new(Reason::NoGateway, format!("no mesh gateway runs: {cause}")))
+    }
+}
+
+impl Stored {
+    fn owner(&self) -> Option<(Kind, &str)> {
+        let (kind, id) = self.meta.get(OWNER)?.split_once(' ')?;
+        Some((*KINDS.iter().find(|it| it.name() == kind)?, id))
+    }
+
+    fn is_of(&self, resource: &Resource) -> bool {
+        self.owner() == Some((resource.kind, &resource.id()))
+    }
+
+    fn activity(&self) -> Result<(), Problem> {
+        let message = match self.state.as_str() {
+            "ACTIVE" => return Ok(()),
+            "PENDING" => "waiting for the peer to dial with the token",
+            "TERMINATED" => "the peer has deleted the peering; peer again with a new token",
+            _ if !self.last_error.is_empty() => &self.last_error,
+            _ => "the peer is not connected",
+        };
+        Err(Problem::new(Reason::Disconnected, message))
+    }
+}
+
+impl<'a> Side<'a> {
+    async fn read(pass: &'a Pass<'a>, resource: &'a Resource, stored: &'a Stored) -> Result<Self, Problem> {
+        if !stored.name.is_empty() && !stored.is_of(resource) {
+            let creator = stored.meta.get(OWNER).map_or("a client of the HTTP API", String::as_str);
+            let message =
+                format!("{creator} has created the peering {:?}: delete that, or use another name", stored.name);
+            return Err(Problem::new(Reason::Conflict, message));
+        }
+        let version = resource.peering_version.as_deref().map_or(Ok(0), str::parse);
+        let version = version.map_err(|_| {
+            Problem::invalid(format!("metadata.annotations[{PEERING_VERSION}]: must be a whole number"))
+        })?;
+        let (name, key): (String, String) =
+            serde_json::from_str(resource.body().unwrap_or_default()).unwrap_or_default();
+        let secrets = Api::namespaced(pass.reporter.client.clone(), &resource.namespace);
+        let secret = secrets.get_opt(&name).await.map_err(|error| secret_error(&name, &error))?;
+        Ok(Self { pass, resource, stored, version, secrets, name, key, secret })
+    }
+
+    fn token(&self) -> Option<&str> {
+        str::from_utf8(&self.secret.as_ref()?.data.as_ref()?.get(&self.key)?.0).ok().map(str::trim)
+    }
+
+    fn annotation(&self, key: &str) -> Option<&String> {
+        self.secret.as_ref()?.annotations().get(key)
+    }
+
+    /// Generates a token unless the Secret has the current one. Returns whether it did.
+    async fn accept(&mut self) -> Result<bool, Problem> {
+        let is_own = self.annotation(owned_secret::OWNER) == Some(&self.resource.id())
+            && self.annotation(TOKEN_DIGEST).is_some();
+        if self.secret.is_some() && !is_own {
+            let message =
+                format!("Secret {} belongs to someone else: delete it, or change spec.peer.secret.name", self.name);
+            return Err(Problem::new(Reason::Conflict, message));
+        }
+        let Stored { meta, state, .. } = self.stored;
+        let is_delivered = self.annotation(TOKEN_DIGEST) == Some(&digest(&json!([meta.get(TOKEN), self.token()])));
+        let is_latest = meta.get(VERSION).and_then(|version| version.parse().ok()) >= Some(self.version);
+        if is_delivered && is_latest && state != "TERMINATED" {
+            return Ok(false);
+        }
+        let token_id = SystemRng.uuid();
+        let response = self.post("/v1/peering/token", &token_id, "").await?;
+        let value = response["PeeringToken"].as_str().unwrap_or_default();
+        let id = format!("{}/{}", self.resource.namespace, self.name);
+        let content =
+            Content { id: &id, key: &self.key, value, annotation: (TOKEN_DIGEST, digest(&json!([token_id, value]))) };
+        let written = owned_secret::write(&self.secrets, self.resource, content, self.secret.as_ref()).await;
+        self.secret = Some(written.map_err(|error| secret_error(&self.name, &error))?);
+        Ok(true)
+    }
+
+    /// Dials with the Secret's token unless the peering comes from it. Returns whether it did.
+    async fn dial(&self) -> Result<bool, Problem> {
+        let Some(token) = self.token() else {
+            let message = format!(
+                "there is no Secret {} with the key {:?}: copy it from the acceptor's cluster",
+                self.name, self.key
+            );
+            return Err(Problem::new(Reason::SecretError, message));
+        };
+        let token_id = digest(&json!(token));
+        if self.stored.meta.get(TOKEN) == Some(&token_id) {
+            return Ok(false);
+        }
+        self.post("/v1/peering/establish", &token_id, token).await.map(|_| true)
+    }
+
+    async fn post(&self, path: &str, token_id: &str, token: &str) -> Result<Value, Problem> {
+        let owner = format!("{} {}", self.resource.kind.name(), self.resource.id());
+        let meta = json!({ OWNER: owner, TOKEN: token_id, VERSION: self.version.to_string() });
+        let body = json!({ "PeerName": self.resource.name, "Meta": meta, "PeeringToken": token });
+        let request = Request { method: Method::POST, wait: DIAL_LIMIT, ..Request::put(path, &[], body.to_string()) };
+        let response = self.pass.servers.send(request).await.and_then(|it| crate::servers::decode(path, &it.body));
+        response.map_err(|error| match error {
+            ServerError::Refused { message, .. } => Problem::new(Reason::ConsulAgentError, message),
+            error => Problem::new(Reason::ConsulAgentError, error.to_string()),
+        })
+    }
+
+    fn status(&self) -> TokenStatus {
+        let version = self.secret.as_ref().and_then(ResourceExt::resource_version).unwrap_or_default();
+        let secret = json!({ "name": self.name, "key": self.key, "backend": "kubernetes", "resourceVersion": version });
+        TokenStatus { secret: Some(secret), latest_peering_version: Some(self.version) }
+    }
+}
+
+fn secret_error(name: &str, error: &kube::Error) -> Problem {
+    let cause = if let kube::Error::Api(status) = error { status.message.clone() } else { error.to_string() };
+    Problem::new(Reason::SecretError, format!("failed to access Secret {name}: {cause}"))
+}

@@ -1,0 +1,174 @@
+//! Two clusters with the same pod range peer through their mesh gateways. Both have the services `web` and `api`.
+
+use std::cell::OnceCell;
+
+use serde_json::{Value, json};
+
+use crate::{
+    Fixture,
+    harness::{Harness, Outcome},
+    images,
+    install::{self, OPERATOR_SELECTOR, SERVER_SELECTOR},
+    link::Link,
+    manifests::{self, API, DATACENTER, SYSTEM, TRANSPARENT, Workload, config},
+    plugin, seconds,
+};
+
+const GATEWAY: &str = "dc1-mesh-gateway";
+/// The upstream of `web` to the peer's `api`.
+const REMOTE: &str = "http://127.0.0.1:9001/";
+const ACCEPTOR: &str = "peeringacceptor/west";
+const DIALER: &str = "peeringdialer/east";
+
+pub(crate) fn two_clusters(east: &Fixture) -> Outcome {
+    let mut west = Fixture { harness: east.harness.twin(), token: OnceCell::new() };
+    west.harness.script(seconds(30), &["stop"])?;
+    images::build(&west)?;
+    install::node(&west)?;
+    [east, &west].into_iter().try_for_each(install_datacenter)?;
+    scenario(&east.harness, &west.harness).inspect_err(|_| west.harness.report_failure())
+}
+
+fn scenario(east: &Harness, west: &Harness) -> Outcome {
+    let link = Link::new([east, west])?;
+    let secret = json!({"peer": {"secret": {"name": "peering-token", "key": "data", "backend": "kubernetes"}}});
+    east.apply(&config("PeeringAcceptor", SYSTEM, "west", secret))?;
+    has_condition(east, ACCEPTOR, "Synced", "its Service has no address")?;
+    link.assign_addresses(GATEWAY)?;
+    deploy(east, "west")?;
+    deploy(west, "east")?;
+    let peer = |kubeconfig: &str| {
+        let line = format!("peer east west --kubeconfig {kubeconfig} --timeout 90s");
+        plugin::check(east, &line, 1, "confirm with --yes")?;
+        plugin::check_within(east, seconds(200), &format!("{line} --yes"), 0, "are peers").map(drop)
+    };
+    link.with_contexts(["east", "west"], peer)?;
+    east.log("peered");
+    require_shared_address(east, west)?;
+    intentions_name_the_peer(east, west)?;
+    east.log("intentions apply");
+    resolver_fails_over_and_back(east, west)?;
+    east.log("failed over and back");
+
+    link.set_cut(true)?;
+    fails(west, REMOTE)?;
+    has_condition(west, DIALER, "Active", "False")?;
+    reaches(west, &local(west), west)?;
+    // The peering needs neither its Secrets nor the same operator and servers.
+    for cluster in [east, west] {
+        cluster.kubectl(&[
+            "delete",
+            "-n",
+            SYSTEM,
+            "--ignore-not-found",
+            "secret",
+            "peering-token",
+            "peering-token-east",
+        ])?;
+    }
+    for selector in [OPERATOR_SELECTOR, SERVER_SELECTOR] {
+        east.kubectl(&["delete", "pods", "-n", SYSTEM, "-l", selector, "--wait=false"])?;
+    }
+    link.set_cut(false)?;
+    has_condition(west, DIALER, "Active", "True")?;
+    has_condition(west, DIALER, "Synced", "SecretError")?;
+    reaches(west, REMOTE, east)?;
+    east.log("recovered from a cut link");
+
+    east.kubectl(&["delete", "-n", SYSTEM, "exportedservices/default"])?;
+    fails(west, REMOTE)?;
+    reaches(east, REMOTE, west)?;
+    east.kubectl(&["delete", "-n", SYSTEM, ACCEPTOR])?;
+    has_condition(west, DIALER, "Active", "the peer has deleted the peering")?;
+    fails(east, REMOTE)?;
+    link.with_contexts(["east", "west"], peer)?;
+    reaches(east, REMOTE, west)
+}
+
+fn install_datacenter(fixture: &Fixture) -> Outcome {
+    install::custom_resources(fixture)?;
+    install::chart_with(fixture, &["--set", "gateways.enabled=true"])?;
+    fixture.harness.apply(&manifests::namespace(TRANSPARENT))?;
+    let mut datacenter = manifests::datacenter();
+    datacenter["spec"]["profile"] = "Kubernetes".into();
+    datacenter["spec"]["acl"] = json!({"defaultIntention": "deny"});
+    datacenter["spec"]["gateways"] = json!({"mesh": {}});
+    fixture.harness.apply(&datacenter)
+}
+
+fn deploy(cluster: &Harness, peer: &str) -> Outcome {
+    has_condition(cluster, &format!("consuldatacenter/{DATACENTER}"), "Ready", "True")?;
+    let upstream = format!("api.svc.{peer}.peer:9001");
+    let annotations = &[("consul.hashicorp.com/connect-service-upstreams", upstream.as_str())];
+    let workloads = [Workload { annotations, ..Workload::transparent("web", API) }, Workload::transparent("api", API)];
+    cluster
+        .apply(&manifests::list(workloads.into_iter().flat_map(|it| [it.account(), it.service(), it.deployment(1)])))?;
+    let exported = json!({"services": [{"name": "api", "namespace": TRANSPARENT, "consumers": [{"peer": peer}]}]});
+    cluster.apply_config([config("ExportedServices", SYSTEM, "default", exported)])?;
+    cluster.wait_for_rollouts(TRANSPARENT, &["deployment/web", "deployment/api"])
+}
+
+fn require_shared_address(east: &Harness, west: &Harness) -> Outcome {
+    let ours = east.pod(TRANSPARENT, "api")?.address;
+    let theirs = west.kubectl(&["get", "pods", "-A", "-o=jsonpath={.items[*].status.podIP}"])?;
+    if theirs.split(' ').any(|address| address == ours) { Ok(()) } else { Err(format!("{ours} is none of {theirs}")) }
+}
+
+/// The `api` of `east` is TCP, and that of `west` HTTP.
+fn intentions_name_the_peer(east: &Harness, west: &Harness) -> Outcome {
+    east.apply_config([config("ServiceDefaults", TRANSPARENT, "api", json!({"protocol": "tcp"}))])?;
+    west.apply_config([config("ServiceDefaults", TRANSPARENT, "api", json!({"protocol": "http"}))])?;
+    for (server, caller, peer) in [(east, west, "west"), (west, east, "east")] {
+        allow(server, &[("web", peer)])?;
+        reaches(caller, REMOTE, server)?;
+        fails(server, &local(server))?;
+        allow(server, &[("web", "")])?;
+        reaches(server, &local(server), server)?;
+        fails(caller, REMOTE)?;
+        allow(server, &[("web", ""), ("*", peer)])?;
+        reaches(caller, REMOTE, server)?;
+    }
+    Ok(())
+}
+
+fn resolver_fails_over_and_back(east: &Harness, west: &Harness) -> Outcome {
+    let failover = json!({"failover": {"*": {"targets": [{"peer": "east"}]}}});
+    west.apply_config([config("ServiceResolver", TRANSPARENT, "api", failover)])?;
+    for (replicas, server) in [("--replicas=0", east), ("--replicas=1", west)] {
+        west.kubectl(&["scale", "-n", TRANSPARENT, "deployment/api", replicas])?;
+        reaches(west, &local(west), server)?;
+    }
+    Ok(())
+}
+
+fn allow(cluster: &Harness, sources: &[(&str, &str)]) -> Outcome {
+    let sources: Value =
+        sources.iter().map(|(name, peer)| json!({"name": name, "peer": peer, "action": "allow"})).collect();
+    let spec = json!({"destination": {"name": "api"}, "sources": sources});
+    cluster.apply_config([config("ServiceIntentions", TRANSPARENT, "api", spec)])
+}
+
+fn local(cluster: &Harness) -> String {
+    format!("http://api.{TRANSPARENT}.svc.{}/", cluster.domain)
+}
+
+fn reaches(caller: &Harness, url: &str, server: &Harness) -> Outcome {
+    let web = caller.process_of(TRANSPARENT, "web")?;
+    caller.eventually(&format!("a response from {url}"), seconds(60), || {
+        let body = caller.get(&web, url, &[])?;
+        if body.ends_with(&server.pod(TRANSPARENT, "api")?.name) { Ok(()) } else { Err(body) }
+    })
+}
+
+fn fails(caller: &Harness, url: &str) -> Outcome {
+    let web = caller.process_of(TRANSPARENT, "web")?;
+    caller.eventually(&format!("{url} to fail"), seconds(60), || caller.get(&web, url, &[]).map_or(Ok(()), Err))
+}
+
+fn has_condition(cluster: &Harness, resource: &str, name: &str, text: &str) -> Outcome {
+    let path = format!("-o=jsonpath={{.status.conditions[?(@.type=='{name}')]}}");
+    cluster.eventually(&format!("{text:?} in {name} of {resource}"), seconds(150), || {
+        let condition = cluster.kubectl(&["get", "-n", SYSTEM, resource, &path])?;
+        if condition.contains(text) { Ok(()) } else { Err(condition) }
+    })
+}
