@@ -46,9 +46,22 @@ fn scenario(east: &Harness, west: &Harness) -> Outcome {
     east.log("peered");
     require_shared_address(east, west)?;
     intentions_name_the_peer(east, west)?;
+    reaches(west, &format!("http://api.virtual.{TRANSPARENT}.ns.east.peer.consul/"), east)?;
+    reaches(east, &format!("http://{TRANSPARENT}_api.virtual.west.consul/"), west)?;
     east.log("intentions apply");
     resolver_fails_over_and_back(east, west)?;
     east.log("failed over and back");
+
+    // From here on, the calls of `west` pass its own gateway too.
+    west.apply_config([config("ProxyDefaults", SYSTEM, "global", json!({"meshGateway": {"mode": "local"}}))])?;
+    for cluster in [east, west] {
+        cluster.kubectl(&["rollout", "restart", "-n", SYSTEM, &format!("deployment/{GATEWAY}")])?;
+    }
+    let load = west.start_load("peer", &west.process_of(TRANSPARENT, "web")?, REMOTE, 20, 1)?;
+    [east, west].into_iter().try_for_each(|it| it.wait_for_rollouts(SYSTEM, &[&format!("deployment/{GATEWAY}")]))?;
+    load.wait_for(west, 300)?;
+    load.stop_without_loss(west)?;
+    east.log("replaced the gateways under load");
 
     link.set_cut(true)?;
     fails(west, REMOTE)?;
@@ -138,7 +151,10 @@ fn resolver_fails_over_and_back(east: &Harness, west: &Harness) -> Outcome {
         west.kubectl(&["scale", "-n", TRANSPARENT, "deployment/api", replicas])?;
         reaches(west, &local(west), server)?;
     }
-    Ok(())
+    west.apply(&manifests::service(TRANSPARENT, "remote", "none", 80, 8080))?;
+    let redirect = json!({"redirect": {"service": "api", "peer": "east"}});
+    west.apply_config([config("ServiceResolver", TRANSPARENT, "remote", redirect)])?;
+    reaches(west, &local(west).replace("api", "remote"), east)
 }
 
 fn allow(cluster: &Harness, sources: &[(&str, &str)]) -> Outcome {

@@ -1,4 +1,5 @@
-//! Destinations: addresses outside the catalog that the application reaches through a terminating gateway.
+//! Destinations: addresses outside the catalog that the application reaches through a terminating gateway, and the
+//! virtual names of peers' services.
 //!
 //! ```text
 //! hostname ─ DNS ─> virtual address ─┬─> the gateway, by mTLS, with the destination's address in the SNI
@@ -8,9 +9,10 @@
 //! Invariants
 //! - Only a destination that a `terminating-gateway` entry lists by name is intercepted.
 //! - An intercepted call never leaves directly, even while no gateway runs.
-//! - Without destinations there is one idle subscription, and a call or a DNS query looks into an empty map.
+//! - Without destinations there is one idle subscription, and a call looks into an empty map.
 
 mod dns;
+mod peers;
 mod plans;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +29,7 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use peers::PeerNames;
 use plans::DestinationPlans;
 
 /// The virtual addresses of hostnames are in this /8. The servers allocate theirs upwards from 240.0.0.1.
@@ -38,14 +41,16 @@ const HOST_MASK: u32 = (1 << 24) - 1;
 pub(super) struct Destinations {
     /// `None` until the entries have been read.
     index: watch::Sender<Option<Index>>,
+    peers: PeerNames,
     caller: Arc<OnceLock<Caller>>,
 }
 
-/// One address of a `service-defaults` entry's destination.
+/// One address of a `service-defaults` entry's destination, or a service of a peer.
 pub(super) struct Destination {
     service: ServiceName,
     /// As the entry has it.
     address: String,
+    peer: Option<String>,
     caller: Arc<OnceLock<Caller>>,
     /// Created at the first call. Each address has its own connections, because its SNI differs.
     upstream: OnceLock<OnDemand>,
@@ -106,15 +111,14 @@ impl Destinations {
 
     /// The destination at an address that the application has dialled.
     pub(super) fn at(&self, dialled: SocketAddr) -> Option<Arc<Destination>> {
-        self.index.borrow().as_ref()?.by_address.get(&dialled).cloned()
+        self.peers.at(dialled.ip()).or_else(|| self.index.borrow().as_ref()?.by_address.get(&dialled).cloned())
     }
 
     /// The response to a DNS query for the address of a destination's hostname.
     pub(super) fn respond(&self, query: &[u8]) -> Option<Vec<u8>> {
-        let index = self.index.borrow();
-        let addresses = &index.as_ref().filter(|it| !it.virtual_addresses.is_empty())?.virtual_addresses;
         let question = dns::Question::parse(query)?;
-        Some(question.answer(*addresses.get(&question.name)?))
+        let listed = self.index.borrow().as_ref().and_then(|it| it.virtual_addresses.get(&question.name).copied());
+        Some(question.answer(listed.or_else(|| self.peers.resolve(&question.name, &self.caller))?))
     }
 
     /// Of destinations with the same address and port, the first by name gets the calls.
@@ -133,7 +137,13 @@ impl Destinations {
                 index.by_address.entry(dialled).or_insert_with(|| {
                     unchanged.unwrap_or_else(|| {
                         let (service, caller) = (service.clone(), Arc::clone(&self.caller));
-                        Arc::new(Destination { service, address: address.into(), caller, upstream: OnceLock::new() })
+                        Arc::new(Destination {
+                            service,
+                            address: address.into(),
+                            peer: None,
+                            caller,
+                            upstream: OnceLock::new(),
+                        })
                     })
                 });
             }
@@ -148,7 +158,7 @@ impl Destination {
         // The outbound listener opens after `Destinations::dial_with`.
         let Some(Caller { dialer, watcher, own }) = self.caller.get() else { return };
         let upstream = self.upstream.get_or_init(|| {
-            let plans = DestinationPlans::new(watcher.clone(), own.clone(), &self.address);
+            let plans = DestinationPlans::new(watcher.clone(), own.clone(), &self.address, self.peer.clone());
             OnDemand::with_plans(dialer.clone(), Arc::new(plans), own.clone())
         });
         let call = ServiceCall::to(self.service.clone());
@@ -157,23 +167,29 @@ impl Destination {
 }
 
 impl Index {
-    /// The address follows from the name, because applications cache it across updates and restarts of the sidecar.
     fn virtual_address(&mut self, hostname: &str) -> Ipv4Addr {
         let name = hostname.trim_end_matches('.').to_ascii_lowercase();
         if let Some(address) = self.virtual_addresses.get(&name) {
             return *address;
         }
-        let mut hasher = DefaultHasher::new();
-        name.hash(&mut hasher);
-        let mut host = hasher.finish() as u32;
-        loop {
-            let address = Ipv4Addr::from_bits(NETWORK | (host & HOST_MASK));
-            if self.virtual_addresses.values().all(|taken| *taken != address) {
-                self.virtual_addresses.insert(name, address);
-                return address;
-            }
-            host = host.wrapping_add(1);
+        let address =
+            hashed_address(NETWORK, &name, |address| self.virtual_addresses.values().all(|it| *it != address));
+        self.virtual_addresses.insert(name, address);
+        address
+    }
+}
+
+/// The address follows from the name, because applications cache it across updates and restarts of the sidecar.
+fn hashed_address(network: u32, name: &str, is_free: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
+    let mut hasher = DefaultHasher::new();
+    name.hash(&mut hasher);
+    let mut host = hasher.finish() as u32;
+    loop {
+        let address = Ipv4Addr::from_bits(network | (host & HOST_MASK));
+        if is_free(address) {
+            return address;
         }
+        host = host.wrapping_add(1);
     }
 }
 

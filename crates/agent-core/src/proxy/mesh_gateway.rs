@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use lictor_peering::mesh::EGRESS_TAG;
 use lictor_proxy_config::PassthroughSnapshot;
 use lictor_types::config_entry::ConfigKind;
 use lictor_types::discovery_chain::ChainTarget;
@@ -66,7 +67,9 @@ impl ProxyState {
         let names = self.has(&all).then(|| self.names(&all))?.into_iter();
         let topics = names.map(|name| Subscription::Gateway(datacenter.to_owned(), name.as_str().to_owned()));
         let instances: Option<Vec<_>> = topics.map(|topic| self.instances(&topic)).collect();
-        Some(instances?.into_iter().flatten().filter(|it| it.service.kind == KIND_MESH_GATEWAY).collect())
+        let gateways = instances?.into_iter().flatten().filter(|it| it.service.kind == KIND_MESH_GATEWAY);
+        // The built-in gateway serves only peers.
+        Some(gateways.filter(|it| !it.service.tagged_addresses.contains_key(EGRESS_TAG)).collect())
     }
 
     /// The subscriptions for the gateways on the path to `target`.
@@ -169,7 +172,9 @@ mod tests {
         let gate = instance("gate", KIND_MESH_GATEWAY, CheckStatus::Passing);
         let other = instance("gate", "", CheckStatus::Passing);
         state.reads.insert(Subscription::Gateways("dc2".into()), read(names(&["gate"])));
-        let instances = read(Answer::CheckServiceNodes(vec![gate, other].into()));
+        let mut built_in = gate.clone();
+        built_in.service.tagged_addresses.insert(EGRESS_TAG.into(), Default::default());
+        let instances = read(Answer::CheckServiceNodes(vec![gate, other, built_in].into()));
         state.reads.insert(Subscription::Gateway("dc2".into(), "gate".into()), instances);
         state
     }

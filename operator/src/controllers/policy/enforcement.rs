@@ -37,6 +37,8 @@ pub(super) struct Survey {
     old_sidecars: Option<OldSidecars>,
     /// The sidecars of release 0.2.0 and earlier. `None` while no resource depends on them.
     earlier_sidecars: Option<OldSidecars>,
+    /// The sidecars that know no peers. `None` while no resource depends on them.
+    unpeered_sidecars: Option<OldSidecars>,
     /// Whether a gateway carries the calls of each gateway's entry, and of each destination.
     gateways: BTreeMap<(Kind, String), Result<(), Problem>>,
     /// The namespaced services of each datacenter, while a wildcard needs them. They include those without a pod here.
@@ -94,18 +96,17 @@ impl Survey {
                 return Some(Err(Problem::new(Reason::OldSidecar, message)));
             }
         }
-        let Some(field) = &desired.http_field else { return Some(Ok(())) };
-        let old = self.old_sidecars.as_ref()?;
-        let (pods, effect): (BTreeSet<&String>, _) = if resource.kind == Kind::ServiceIntentions {
-            (old.by_service.get(&resource.target).into_iter().flatten().collect(), "denies all requests")
-        } else {
-            let callers = old.by_upstream.get(&resource.target).into_iter().flatten();
-            (callers.chain(&old.transparent).collect(), "has no effect")
-        };
-        if pods.is_empty() {
-            return Some(Ok(()));
+        if names_peer(resource)
+            && let Some(pods) = self.unpeered_sidecars.as_ref()?.affected_by(resource)
+        {
+            let message = format!(
+                "calls to and from peers fail in pods with a sidecar of 0.3.0 or earlier; restart them: {pods}"
+            );
+            return Some(Err(Problem::new(Reason::OldSidecar, message)));
         }
-        let pods = list(&pods.into_iter().collect::<Vec<_>>());
+        let Some(field) = &desired.http_field else { return Some(Ok(())) };
+        let Some(pods) = self.old_sidecars.as_ref()?.affected_by(resource) else { return Some(Ok(())) };
+        let effect = if resource.kind == Kind::ServiceIntentions { "denies all requests" } else { "has no effect" };
         let message = format!("{field} {effect} in pods whose sidecar does not read HTTP; restart them: {pods}");
         Some(Err(Problem::new(Reason::OldSidecar, message)))
     }
@@ -213,6 +214,10 @@ impl Job for Surveyor {
             if resources.iter().any(|it| it.desired.as_ref().is_ok_and(|desired| desired.http_field.is_some())) {
                 survey.old_sidecars = Some(OldSidecars::of(&catalog::search(pass.servers, OLD_SIDECARS).await?));
             }
+            if resources.iter().any(|it| names_peer(it)) {
+                let filter = OLD_SIDECARS.replace(r#""http""#, r#""peers""#);
+                survey.unpeered_sidecars = Some(OldSidecars::of(&catalog::search(pass.servers, &filter).await?));
+            }
             let is_intention = |it: &&&Arc<Resource>| it.kind == Kind::ServiceIntentions;
             if resources.iter().filter(is_intention).any(|it| it.body().is_some_and(wildcards::may_occur_in)) {
                 survey.services = catalog::namespaced_services(pass, &current.services).await?;
@@ -239,7 +244,23 @@ impl Job for Surveyor {
     }
 }
 
+fn names_peer(resource: &Resource) -> bool {
+    let has_target =
+        resource.kind == Kind::ServiceResolver && resource.body().is_some_and(|it| it.contains(r#""Peer":"#));
+    has_target || resource.desired.as_ref().is_ok_and(|it| !it.peer_sources.is_empty())
+}
+
 impl OldSidecars {
+    /// Names the pods of an intention's destination, or the callers of another resource's service.
+    fn affected_by(&self, resource: &Resource) -> Option<String> {
+        let pods: BTreeSet<&String> = if resource.kind == Kind::ServiceIntentions {
+            self.by_service.get(&resource.target).into_iter().flatten().collect()
+        } else {
+            self.by_upstream.get(&resource.target).into_iter().flatten().chain(&self.transparent).collect()
+        };
+        (!pods.is_empty()).then(|| list(&Vec::from_iter(pods)))
+    }
+
     fn of(proxies: &[Instance]) -> Self {
         let mut old = Self::default();
         let lower = |name: &serde_json::Value| name.as_str().unwrap_or_default().to_ascii_lowercase();

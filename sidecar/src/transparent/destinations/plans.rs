@@ -2,6 +2,7 @@
 
 use lictor_agent_core::proxy::plans::PlanWatcher;
 use lictor_identity::{SpiffeId, mesh_server_name};
+use lictor_peering::mesh::PeerTargets;
 use lictor_proxy::PlanSource;
 use lictor_proxy::inbound::destination_prefix;
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
@@ -15,18 +16,19 @@ pub(super) struct DestinationPlans {
     plans: PlanWatcher,
     own: SpiffeId,
     prefix: String,
+    peer: Option<String>,
 }
 
 impl DestinationPlans {
     /// `own` is the application's identity.
-    pub(super) fn new(queries: QueryWatcher, own: SpiffeId, address: &str) -> Self {
+    pub(super) fn new(queries: QueryWatcher, own: SpiffeId, address: &str, peer: Option<String>) -> Self {
         let datacenter = match &own {
             SpiffeId::Service { datacenter, .. } => datacenter.to_string(),
             _ => String::new(),
         };
         // Only inbound plans have a default policy.
         let plans = PlanWatcher { queries, datacenter, default_allow: false };
-        Self { plans, own, prefix: destination_prefix(address) }
+        Self { plans, own, prefix: destination_prefix(address), peer }
     }
 }
 
@@ -38,6 +40,21 @@ impl PlanSource for DestinationPlans {
         publish: &'a mut (dyn FnMut(InboundPlan) + Send),
     ) -> Boxed<'a, ()> {
         PlanSource::inbound(&self.plans, service, proxy, publish)
+    }
+
+    fn peered_upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        mut upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+    ) -> Boxed<'a, ()> {
+        let Some(peer) = self.peer.as_deref() else {
+            return Box::pin(async move {
+                self.upstream(proxy, upstream, &mut |plan| publish(plan, PeerTargets::new())).await
+            });
+        };
+        upstream.destination_peer = Some(peer.into());
+        PlanSource::peered_upstream(&self.plans, proxy, upstream, publish)
     }
 
     fn upstream<'a>(

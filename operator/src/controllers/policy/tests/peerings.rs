@@ -129,3 +129,15 @@ async fn peers_sources_need_the_gateway_and_outlast_a_bad_update() {
         }
     }
 }
+
+#[tokio::test]
+async fn enforced_names_the_pods_that_reject_peers() {
+    let mut cluster = MeshCluster::new("gateways: {mesh: {}}");
+    let proxy =
+        json!({"Node": "api-1.shop", "NodeMeta": {"pod-uid": "1"}, "ServiceProxy": {"DestinationServiceName": "api"}});
+    cluster.servers.seed("/v1/catalog/service/proxies", json!([proxy]));
+    cluster.apply(ServiceIntentions, "shop/api", &intentions("name: api", "{name: web, peer: west, action: allow}"));
+    cluster.sync().await;
+    let enforced = cluster.condition(ServiceIntentions, "shop/api", "Enforced");
+    assert!(enforced.starts_with("OldSidecar") && enforced.ends_with("shop/api-1"), "{enforced}");
+}
