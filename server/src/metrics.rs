@@ -138,6 +138,9 @@ pub(crate) fn show_gauges(datacenter: &Arc<ServerDatacenter>) {
             gauges.extend(gauges_of(&datacenter));
         }
     });
+    let weak = Arc::downgrade(datacenter);
+    let of_peers = move || weak.upgrade().map(|it| crate::peering::metrics::gauges(&it)).unwrap_or_default();
+    datacenter.server_metrics.metrics.collect_labeled(of_peers);
 }
 
 fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {

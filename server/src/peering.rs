@@ -19,6 +19,7 @@ mod importer;
 mod intentions;
 pub(crate) mod links;
 mod listener;
+pub(crate) mod metrics;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -40,6 +40,13 @@ fn cli(agent: &Agent, line: &str) -> String {
     tools::captured(&mut command, START_LIMIT).expect(line)
 }
 
+async fn health(leader: &Api, peer: &str) -> f64 {
+    let metrics = leader.get("/v1/agent/metrics").await;
+    let mut of_peer = metrics["Gauges"].as_array().into_iter().flatten().filter(|it| it["Labels"]["peer_name"] == peer);
+    let gauge = of_peer.find(|it| it["Name"].as_str().is_some_and(|name| name.ends_with(".peering.healthy")));
+    gauge.and_then(|it| it["Value"].as_f64()).expect("the gauge")
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn imports_follow_health_and_exports_across_kills_until_deletion() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -66,6 +73,7 @@ async fn imports_follow_health_and_exports_across_kills_until_deletion() {
         assert_eq!(east.get(&format!("/v1/health/service/web?{query}")).await[0]["Service"]["Port"], port);
     }
     assert!(cli(&acceptor.client, "peering read -name=west").contains("Last Heartbeat"));
+    assert_eq!(health(&west, "east").await, 1.0);
     assert!(cli(&acceptor.client, "peering list").contains("env=test"));
 
     let failover = json!({"Service": "web", "Failover": {"Targets": [{"Peer": "none"}, {"Peer": "east"}]}});
@@ -94,6 +102,7 @@ async fn imports_follow_health_and_exports_across_kills_until_deletion() {
 
     cli(&acceptor.client, "peering delete -name=west");
     west.has_state("east", "TERMINATED").await;
+    assert_eq!(health(&west, "east").await, 0.0);
     east.until("/v1/peerings", |peerings| *peerings == json!([])).await;
     assert_eq!(west.get("/v1/catalog/services?peer=east").await, json!({}));
     assert_eq!(east.get("/v1/catalog/nodes?peer=west").await, json!([]));

@@ -28,7 +28,7 @@ tests:
         values: 0+0x20
     promql_expr_test:
       - eval_time: 3m
-        expr: &firing count by (alertname, severity, pod, peer, outcome) (ALERTS{alertstate="firing"})
+        expr: &firing count by (alertname, severity, pod, peer, peer_name, outcome) (ALERTS{alertstate="firing"})
         exp_samples: []
       - eval_time: 4m
         expr: *firing
@@ -491,6 +491,21 @@ tests:
         exp_samples:
           - {labels: '{alertname="LictorPodsSilent", severity="warning"}', value: 1}
           - {labels: '{alertname="LictorMassSilence", severity="critical"}', value: 1}
+
+  - name: one peer reconnects, and another stays away
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'consul_peering_healthy{lictor_datacenter="$datacenter", peer_name="east"}'
+        values: 1 1 1 1 1 0 0 1
+      - series: 'consul_peering_healthy{lictor_datacenter="$datacenter", peer_name="west"}'
+        values: 1 0+0x9
+    promql_expr_test:
+      - eval_time: 6m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorPeerDisconnected", severity="warning", peer_name="west"}', value: 1}
 
   - name: one burst exceeds a limit, and later a namespace keeps exceeding one
     interval: 1m

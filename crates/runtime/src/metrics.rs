@@ -236,6 +236,11 @@ pub struct Gauge {
     pub value: f64,
 }
 
+/// A gauge with labels whose values are known only at run time.
+#[doc(hidden)]
+pub type LabeledGauge = (Gauge, Vec<(&'static str, String)>);
+
+type LabeledCollector = Box<dyn Fn() -> Vec<LabeledGauge> + Send + Sync>;
 type Collector = Box<dyn Fn(&mut Vec<Gauge>) + Send + Sync>;
 
 /// How metrics are named and filtered.
@@ -284,6 +289,7 @@ pub struct Metrics {
     counters: RwLock<BTreeMap<Series, Counter>>,
     samples: RwLock<BTreeMap<Series, Sample>>,
     collectors: RwLock<Vec<Collector>>,
+    labeled: RwLock<Vec<LabeledCollector>>,
 }
 
 impl Metrics {
@@ -302,7 +308,20 @@ impl Metrics {
         self.collectors.write().push(Box::new(collector));
     }
 
-    /// Every gauge as it is now.
+    /// Like [`Self::collect`]. The collector must bound the number of its series. statsd gets none of them.
+    #[doc(hidden)]
+    pub fn collect_labeled(&self, collector: impl Fn() -> Vec<LabeledGauge> + Send + Sync + 'static) {
+        self.labeled.write().push(Box::new(collector));
+    }
+
+    /// The gauges without labels, and then the others.
+    #[doc(hidden)]
+    pub fn all_gauges(&self) -> Vec<LabeledGauge> {
+        let plain = self.gauges().into_iter().map(|gauge| (gauge, Vec::new()));
+        plain.chain(self.labeled.read().iter().flat_map(|collector| collector())).collect()
+    }
+
+    /// Every gauge without labels, as it is now.
     pub fn gauges(&self) -> Vec<Gauge> {
         let mut gauges = Vec::new();
         self.collectors.read().iter().for_each(|collector| collector(&mut gauges));
@@ -364,11 +383,12 @@ impl Metrics {
     pub fn prometheus(&self, naming: &Naming) -> String {
         // As in Consul, a metric's help text is its name.
         let mut encoder = Encoder::default();
-        for Gauge { name, value } in self.gauges() {
+        for (Gauge { name, value }, labels) in self.all_gauges() {
             let name = naming.of_gauge(name);
             if naming.filter.lets(&name) {
                 let name = underscored(&name);
-                encoder.gauge(Family::new(&name, &name), &[], value);
+                let labels: Vec<_> = labels.iter().map(|(key, value)| (*key, value.as_str())).collect();
+                encoder.gauge(Family::new(&name, &name), &labels, value);
             }
         }
         let is_exported = |name: &str| naming.filter.lets(&naming.of(name));

@@ -90,10 +90,10 @@ pub(crate) async fn stream(caller: Caller) -> HandlerResult {
 fn metrics_of(agent: &Agent) -> MetricsJson {
     let (registry, naming) = (&agent.figures.metrics, naming(&agent.config.load()));
     let now = Timestamp::from(agent.clock.now()).to_rfc3339();
-    let gauges = registry.gauges().into_iter().map(|gauge| GaugeJson {
+    let gauges = registry.all_gauges().into_iter().map(|(gauge, labels)| GaugeJson {
         name: naming.of_gauge(gauge.name),
         value: gauge.value,
-        labels: BTreeMap::new(),
+        labels: labels.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
     });
     let gauges = gauges.filter(|gauge| naming.filter.lets(&gauge.name));
     MetricsJson {

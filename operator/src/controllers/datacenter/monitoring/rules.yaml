@@ -122,6 +122,13 @@ groups:
         annotations:
           summary: "Server {{ $labels.pod }} of $datacenter has more than its share of the sidecars."
           runbook: docs/how-to/kubernetes/runbook.md#lictorsidecarsunbalanced
+      - alert: LictorPeerDisconnected
+        expr: max by (lictor_datacenter, peer_name) (consul_peering_healthy{lictor_datacenter="$datacenter"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "$datacenter is not connected to its peer {{ $labels.peer_name }}."
+          runbook: docs/how-to/kubernetes/runbook.md#lictorpeerdisconnected
       - alert: LictorPodsSilent
         expr: max by (lictor_datacenter) (consul_members_silent{lictor_datacenter="$datacenter"}) > 0
         for: 5m
