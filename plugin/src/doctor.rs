@@ -64,6 +64,7 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
         add("settings", settings::check(cluster, datacenter).await);
         add("catalog", pods::catalog(cluster, datacenter).await);
         add("exposure", exposure::check(cluster, datacenter).await);
+        add("policies", Ok(policies::of_peers(datacenter)));
         add("cilium", cilium::check(cluster, datacenter).await);
     }
     add("datacenter", datacenters.map(|_| Vec::new()));

@@ -22,6 +22,7 @@ mod lookup;
 mod manifest;
 mod name;
 mod observed;
+mod peer;
 mod plain;
 mod port;
 mod request;

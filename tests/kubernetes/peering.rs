@@ -23,6 +23,7 @@ const DIALER: &str = "peeringdialer/east";
 pub(crate) fn two_clusters(east: &Fixture) -> Outcome {
     let mut west = Fixture { harness: east.harness.twin(), token: OnceCell::new() };
     west.harness.script(seconds(30), &["stop"])?;
+    west.harness.clear_scratch()?;
     images::build(&west)?;
     install::node(&west)?;
     [east, &west].into_iter().try_for_each(install_datacenter)?;
@@ -88,11 +89,15 @@ fn scenario(east: &Harness, west: &Harness) -> Outcome {
     reaches(west, REMOTE, east)?;
     east.log("recovered from a cut link");
 
+    let why = format!("why -n {TRANSPARENT} deployment/web {REMOTE}");
+    plugin::check(west, &why, 0, "which exports it")?;
     east.kubectl(&["delete", "-n", SYSTEM, "exportedservices/default"])?;
     fails(west, REMOTE)?;
+    west.eventually("the cause", seconds(20), || plugin::check(west, &why, 1, "exports no such service"))?;
     reaches(east, REMOTE, west)?;
     east.kubectl(&["delete", "-n", SYSTEM, ACCEPTOR])?;
     has_condition(west, DIALER, "Active", "the peer has deleted the peering")?;
+    plugin::check(west, "doctor", 1, "PeeringDialer")?;
     fails(east, REMOTE)?;
     link.with_contexts(["east", "west"], peer)?;
     reaches(east, REMOTE, west)

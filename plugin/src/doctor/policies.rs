@@ -4,10 +4,12 @@ use futures_util::future::try_join_all;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use lictor_crds::policy::Kind;
+use lictor_crds::v1alpha1::Decision;
 
 use crate::Result;
 use crate::checks::{Check, Outcome};
 use crate::cluster::{Cluster, false_condition};
+use crate::datacenter::Datacenter;
 use crate::output::counted;
 
 /// Maximum findings, beyond which they are only counted.
@@ -31,6 +33,15 @@ pub(super) async fn check(cluster: &Cluster) -> Result<Vec<Check>> {
     Ok(checks)
 }
 
+/// A source `*` matches no peer, so it does not protect an export from a default of allow.
+pub(super) fn of_peers(datacenter: &Datacenter) -> Vec<Check> {
+    let is_open = datacenter.spec.gateways.mesh.is_some() && datacenter.spec.acl.default_intention == Decision::Allow;
+    let message = format!(
+        "in {datacenter}, any service of a peer may call an export unless an intention with that peer denies it"
+    );
+    Vec::from_iter(is_open.then(|| Check::warning("policies", message, "set spec.acl.defaultIntention: deny")))
+}
+
 fn finding(kind: Kind, resource: &DynamicObject) -> Option<Check> {
     let prefix = resource.namespace().map(|namespace| format!("{namespace}/")).unwrap_or_default();
     let name = format!("{} {prefix}{}", kind.name(), resource.name_any());
@@ -40,6 +51,10 @@ fn finding(kind: Kind, resource: &DynamicObject) -> Option<Check> {
             format!("{name} is not synced: {why}"),
             "correct what the message names",
         ));
+    }
+    if let Some(why) = false_condition(resource, "Active") {
+        let fix = "see the resource in the other cluster, and check the acceptor's load balancer";
+        return Some(Check::warning("policies", format!("{name} is not active: {why}"), fix));
     }
     if let Some(why) = false_condition(resource, "Enforced") {
         let fix = match why.split(':').next() {

@@ -7,6 +7,7 @@ use futures_util::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use lictor_client::encode_path;
+use lictor_peering::mesh::target_peer;
 use lictor_pod::ANY_PORT_META;
 use lictor_types::address_table::{POD_UID_META, Row};
 use lictor_types::check::SERF_HEALTH;
@@ -116,6 +117,9 @@ impl Trace<'_> {
     pub(super) async fn backends(&mut self, call: &Call) -> Step<Vec<Backend>> {
         let home = self.datacenter.spec.datacenter.as_str();
         let datacenter = call.datacenter.as_deref().unwrap_or(home);
+        if let Some(peer) = target_peer(datacenter) {
+            return Err(self.check_peer(&call.service, peer).await?.into());
+        }
         let mut chain = Value::Null;
         if !call.is_direct {
             let path = format!("/v1/discovery-chain/{}", encode_path(&call.service));
@@ -140,8 +144,16 @@ impl Trace<'_> {
         let payload = if call.extra_port.is_none() { &self.payload } else { &Payload::Unknown };
         for Resolver { targets, payload } in chain::resolvers(&chain, payload) {
             let mut chosen: Option<Backend> = None;
+            let last = targets.last().copied();
             for id in targets {
                 let mut backend = Backend::of_target(&chain["Targets"][id], home, self.scope, &payload);
+                if let Some(peer) = chain["Targets"][id]["Peer"].as_str().filter(|peer| !peer.is_empty()) {
+                    let check = self.check_peer(&backend.service, peer).await?;
+                    if check.result == crate::checks::Outcome::Failed && last != Some(id) {
+                        continue;
+                    }
+                    return Err(check.into());
+                }
                 backend.instances = self.instances(&backend.service, &backend.datacenter, &backend.filter).await?;
                 let is_usable = backend.healthy().next().is_some();
                 if let Some(primary) = chosen.as_ref().filter(|_| is_usable) {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use lictor_client::encode_path;
 use lictor_operator::shared::HTTP_PORT;
+use lictor_peering::mesh::{target_datacenter, target_peer};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
@@ -64,7 +65,11 @@ impl Trace<'_> {
         let Upstream { name, address, port, datacenter, is_query } = upstream;
         let listener = SocketAddr::new(address, port);
         if !is_query {
-            let location = datacenter.as_ref().map(|it| format!(" in datacenter {it}")).unwrap_or_default();
+            let location = datacenter
+                .as_ref()
+                .filter(|it| target_peer(it).is_none())
+                .map(|it| format!(" in datacenter {it}"))
+                .unwrap_or_default();
             let service = self.scope.short(&name);
             self.record(Check::ok(STEP, format!("{listener} is the upstream for the service {service}{location}")))?;
             return Ok(vec![Call { datacenter, ..Call::to(&name) }]);
@@ -146,7 +151,11 @@ impl Trace<'_> {
             let message =
                 format!("{} is the virtual address of the service {}", target.host, self.scope.short(&service));
             self.record(Check::ok(STEP, message))?;
-            return Ok(vec![Call::to(&service)]);
+            return Ok(vec![Call { datacenter: target.peer().map(target_datacenter), ..Call::to(&service) }]);
+        }
+        if let Some(peer) = target.peer() {
+            let what = format!("{target} leads to pods of the peer {peer}, which only a virtual name reaches by mTLS");
+            return self.outside(what, target, &Resolved::Nothing).await.map(|()| Vec::new());
         }
         if let Some(other) = name.datacenter.filter(|it| *it != self.datacenter.spec.datacenter) {
             let what = format!("{target} leads to pods of datacenter {other}, which only an upstream reaches by mTLS");

@@ -68,6 +68,14 @@ impl Target {
         })
     }
 
+    /// The peer in such a name.
+    pub(super) fn peer(&self) -> Option<&str> {
+        match Vec::from_iter(self.host.split('.'))[..] {
+            [.., peer, "peer", "consul"] | [_, "virtual", peer, "consul"] => Some(peer),
+            _ => None,
+        }
+    }
+
     /// Whether only the cluster's DNS can resolve the host.
     pub(super) fn is_in_cluster(&self) -> bool {
         let labels: Vec<&str> = self.host.split('.').collect();

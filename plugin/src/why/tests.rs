@@ -265,6 +265,29 @@ async fn health_counts_only_the_pods_that_the_service_selects() {
 }
 
 #[tokio::test]
+async fn call_to_a_peer_is_never_traced_to_the_local_service_of_that_name() {
+    let mut redirected = Fixture::explicit();
+    let targets = json!({"t": {"Service": "api", "Peer": "east"}});
+    let chain = json!({"StartNode": "n", "Nodes": {"n": {"Resolver": {"Target": "t"}}}, "Targets": targets});
+    redirected.set("/v1/discovery-chain/api", json!({"Chain": chain}));
+    for (mut fixture, target) in [
+        (redirected, "api"),
+        (Fixture::new(&["api:9090:east.peer"], None), "127.0.0.1:9090"),
+        (Fixture::transparent(), "api.virtual.east.consul"),
+    ] {
+        fixture.assert_step(target, "peer", Outcome::Failed, "that peering is missing").await;
+        for (state, result) in
+            [("TERMINATED", Outcome::Failed), ("FAILING", Outcome::Warning), ("ACTIVE", Outcome::Skipped)]
+        {
+            fixture.set("/v1/peering/east", json!({"State": state}));
+            fixture.assert_step(target, "peer", result, "api of the peer east").await;
+        }
+        fixture.set("/v1/health/connect/api", json!([]));
+        fixture.assert_step(target, "peer", Outcome::Failed, "ExportedServices").await;
+    }
+}
+
+#[tokio::test]
 async fn chain_skips_empty_splits_and_fails_over() {
     let mut fixture = Fixture::explicit();
     let target = |service: &str| json!({"Service": service, "Datacenter": "dc1"});
