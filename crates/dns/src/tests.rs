@@ -129,10 +129,10 @@ async fn peer_lookups_match_consul_for_unknown_peer() {
     let dns = TestDns::of_instances(vec![row("a", "10.0.0.1", "", CheckStatus::Passing)]);
     // The code, and how many answers, SOA records and reads there are.
     for (name, kind, expected) in [
-        ("web.service.other.peer.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
-        ("v1.web.service.dc1.peer.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
-        ("_web._tcp.other.peer.consul.", RecordType::SRV, (NXDomain, 0, 1, 0)),
-        ("a.node.other.peer.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
+        ("web.service.other.peer.consul.", RecordType::A, (NXDomain, 0, 1, 1)),
+        ("v1.web.service.dc1.peer.consul.", RecordType::A, (NXDomain, 0, 1, 1)),
+        ("_web._tcp.other.peer.consul.", RecordType::SRV, (NXDomain, 0, 1, 1)),
+        ("a.node.other.peer.consul.", RecordType::A, (NXDomain, 0, 1, 1)),
         ("web.query.other.peer.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
         ("web.connect.other.peer.dc1.dc.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
         ("web.virtual.other.peer.consul.", RecordType::A, (NoError, 0, 0, 0)),

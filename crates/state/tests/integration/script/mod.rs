@@ -3,6 +3,7 @@
 mod acl;
 mod config;
 mod locks;
+mod peering;
 mod prepared;
 mod release;
 mod show;

@@ -24,8 +24,12 @@ type Written = (Vec<ByteVec>, Store);
 type Folder = (&'static str, fn() -> Written);
 
 /// All golden folders.
-const FOLDERS: [Folder; 3] =
-    [("release-0.1.0", write), ("release-0.1.0-access", write_access), ("service-release", write_service_release)];
+const FOLDERS: [Folder; 4] = [
+    ("release-0.1.0", write),
+    ("release-0.1.0-access", write_access),
+    ("service-release", write_service_release),
+    ("peering", super::peering::write),
+];
 
 /// An upper bound on command and section numbers.
 const NUMBERS: u32 = 1_000;
@@ -155,9 +159,8 @@ fn read(folder: &str, name: &str) -> Vec<u8> {
     std::fs::read(golden(folder).join(name)).expect("a golden file")
 }
 
-fn read_log(folder: &str) -> Vec<Envelope> {
-    let log: Vec<ByteVec> = encoding::decode(&read(folder, "log.cbor")).unwrap();
-    log.iter().map(|bytes| encoding::decode(bytes).unwrap()).collect()
+fn read_log(folder: &str) -> Vec<ByteVec> {
+    encoding::decode(&read(folder, "log.cbor")).unwrap()
 }
 
 fn part(id: u8, bytes: Vec<u8>) -> Command {
@@ -216,8 +219,11 @@ fn write_service_release() -> Written {
 fn logs_of_release_0_1_0_replay_to_their_snapshots() {
     for (folder, _) in FOLDERS {
         let mut store = Store::new();
-        for envelope in read_log(folder) {
-            store.apply(&envelope);
+        for entry in read_log(folder) {
+            match encoding::decode(&entry) {
+                Ok(envelope) => store.apply(&envelope),
+                Err(_) => store.apply_extended(&encoding::decode(&entry).unwrap()),
+            };
         }
         let restored = Store::restore(&read(folder, "snapshot.cbor")).unwrap();
         assert_eq!(restored.index(), store.index(), "{folder}");
@@ -264,7 +270,8 @@ fn golden_files_cover_every_command_and_section() {
         Store::restore(snapshot.writer()).is_err()
     };
     let folders = || FOLDERS.iter().map(|(folder, _)| *folder);
-    let kinds: BTreeSet<u32> = folders().flat_map(read_log).map(|envelope| kind(&envelope.command)).collect();
+    let envelopes = folders().flat_map(read_log).filter_map(|entry| encoding::decode::<Envelope>(&entry).ok());
+    let kinds: BTreeSet<u32> = envelopes.map(|envelope| kind(&envelope.command)).collect();
     let with_rows: BTreeSet<u32> = folders().flat_map(|folder| sections(&read(folder, "snapshot.cbor"))).collect();
     assert_eq!(
         (0..NUMBERS).filter(is_kind).collect::<BTreeSet<_>>(),

@@ -59,6 +59,7 @@ fn servers_know_every_field_that_is_sent() {
                 for jwt in [&body["JWT"], &of_permission.unwrap()] {
                     JwtRequirement::deserialize(jwt).unwrap();
                 }
+                crate::controllers::policy::peer_sources::take_peer(&mut body["Sources"][0]).unwrap();
                 SourceIntention::deserialize(&body["Sources"][0]).map(drop).map_err(|it| it.to_string())
             }
             _ => ConfigEntry::parse(kind.entry_kind().unwrap().parse().unwrap(), &body).map(drop),
