@@ -38,7 +38,7 @@ const OWNER: &str = "lictor-owner";
 /// The meta key with a random ID of an acceptor's token, or a digest of a dialer's.
 const TOKEN: &str = "lictor-token";
 /// The meta key with the [`PEERING_VERSION`] of an acceptor's token.
-const VERSION: &str = "lictor-version";
+const VERSION: &str = "lictor-token-version";
 /// The Secret's annotation that ties its token to [`TOKEN`]. It differs after an edit, a restore or an interrupted pass.
 const TOKEN_DIGEST: &str = "lictor.dev/peering-token-digest";
 /// How long the servers may take to reach a peer.
