@@ -178,7 +178,11 @@ fn foreign_link(resource: &Resource) -> Option<String> {
 }
 
 fn check_spec(datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {
-    match &resource.desired.as_ref().map_err(Problem::clone)?.admin_field {
+    let desired = resource.desired.as_ref().map_err(Problem::clone)?;
+    if let Some(problem) = desired.peer_problem.as_ref().filter(|_| datacenter.spec.gateways.mesh.is_some()) {
+        return Err(problem.clone());
+    }
+    match &desired.admin_field {
         Some(field) if is_restricted(datacenter, resource) => Err(admin_only(datacenter, field)),
         _ => Ok(()),
     }

@@ -104,17 +104,14 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
     let of_entry = take_jwt(&mut body);
     let mut sources: Vec<SourceIntention> = Vec::new();
     let mut names = std::collections::BTreeSet::new();
-    for (at, written) in body["Sources"].as_array_mut().into_iter().flatten().enumerate() {
-        if written.get(WITHHELD).is_some() {
-            continue;
-        }
+    let mut add = |at: usize, written: &mut Value, desired: &mut Desired| {
         let path = format!("spec.sources[{at}]");
         check_wildcard(written["Name"].as_str().unwrap_or_default(), &format!("{path}.name"), is_namespaced)?;
         let peer = peer_sources::take_peer(written);
         if peer.as_ref().is_some_and(|peer| !lictor_peering::names::is_label(peer)) {
             return Err(Problem::invalid(format!("{path}.peer: must be the name of one peer, in lower case")));
         }
-        let source = source(written, &path, of_entry.as_ref(), destination.ends_with(WILDCARD), &mut desired)?;
+        let source = source(written, &path, of_entry.as_ref(), destination.ends_with(WILDCARD), desired)?;
         if !names.insert((peer.clone(), source.name.to_ascii_lowercase())) {
             return Err(Problem::invalid(format!("{path}.name: {:?} is listed twice", source.name)));
         }
@@ -125,6 +122,17 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
             desired.http_field.get_or_insert(format!("{path}.permissions"));
         }
         peer.map_or(&mut sources, |peer| desired.peer_sources.entry(peer).or_default()).push(source);
+        Ok(())
+    };
+    for (at, written) in body["Sources"].as_array_mut().into_iter().flatten().enumerate() {
+        if written.get(WITHHELD).is_some() {
+            continue;
+        }
+        let has_peer = written["Peer"].as_str().is_some_and(|peer| !peer.is_empty());
+        match add(at, written, &mut desired) {
+            Err(problem) if has_peer => desired.peer_problem = Some(problem),
+            added => added?,
+        }
     }
     let body = (!sources.is_empty()).then(|| intentions_json(&destination, &sources_json(&destination, sources)));
     Ok(Desired { body, needs_mesh: true, ..desired })

@@ -21,7 +21,8 @@ pub(super) fn desired(datacenter: &ConsulDatacenter, resource: &Resource) -> Pee
 
 /// The `Enforced` condition of a resource whose sources are left out for that reason.
 pub(super) fn check(datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {
-    if datacenter.spec.gateways.mesh.is_none() && resource.desired.as_ref().is_ok_and(|it| !it.peer_sources.is_empty())
+    if datacenter.spec.gateways.mesh.is_none()
+        && resource.desired.as_ref().is_ok_and(|it| !it.peer_sources.is_empty() || it.peer_problem.is_some())
     {
         let message = "the sources with a peer are left out: set spec.gateways.mesh of the ConsulDatacenter";
         return Err(Problem::new(Reason::NoGateway, message));

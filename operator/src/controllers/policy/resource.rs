@@ -80,6 +80,8 @@ pub(crate) struct Desired {
     pub body: Option<String>,
     /// The sources of peers, which `body` omits.
     pub peer_sources: lictor_peering::PeerSources,
+    /// A mistake in one of those. It counts only where they are stored, because earlier releases accepted it.
+    pub peer_problem: Option<Problem>,
     /// Paths of the fields that have no effect.
     pub unenforced: Vec<String>,
     /// Path of a field that only admin namespaces may set.

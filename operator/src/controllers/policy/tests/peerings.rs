@@ -111,7 +111,8 @@ async fn peers_sources_need_the_gateway_and_outlast_a_bad_update() {
     let remote = "{name: web, peer: west, action: deny}";
     let both = format!("{{name: web, action: allow}}, {remote}");
     let mut cluster = MeshCluster::new(KUBERNETES);
-    cluster.apply(ServiceIntentions, "shop/api", &intentions("name: api", &both));
+    let with_mistakes = format!("{both}, {remote}, {{name: a, peer: '*', action: allow}}, {{name: b, peer: west}}");
+    cluster.apply(ServiceIntentions, "shop/api", &intentions("name: api", &with_mistakes));
     cluster.sync().await;
     assert_eq!(cluster.sources("shop_api"), "+shop_web");
     assert!(cluster.condition(ServiceIntentions, "shop/api", "Enforced").starts_with("NoGateway"));
