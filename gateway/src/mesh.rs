@@ -26,7 +26,14 @@ pub(crate) async fn run(
     let sides = [(Side::Peers, gateway.bind(WHAT, port)?), (Side::Egress, gateway.bind(WHAT, egress_port)?)];
     let (publisher, mut credentials) = Credentials::closed();
     let dialer = Dialer::new(Tls::new(Arc::clone(&deps.clock)), credentials.clone(), deps, metrics, tasks.clone());
-    let proxy = MeshGateway::new(service.clone(), dialer, Arc::clone(plans), metrics.inbound.clone(), drain.clone());
+    let proxy = MeshGateway::new(
+        service.clone(),
+        dialer,
+        Arc::clone(plans),
+        watcher.clone(),
+        metrics.inbound.clone(),
+        drain.clone(),
+    );
     let has_routes = Notify::new();
     let mut apply = |answer| {
         if let ExtendedAnswer::GatewayRoutes(routes) = answer {

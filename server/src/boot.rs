@@ -41,7 +41,7 @@ use crate::quarantine;
 use crate::raft::{self, DataDirectory, DataDirectoryError, LogOptions, ServerId};
 use crate::recover::{self, RecoveryError};
 use crate::state_hash::StateHashSettings;
-use crate::wan::Dial;
+use crate::wan::dialer::WanDialer;
 
 /// How long a client agent's certificate is valid.
 const AGENT_LIFETIME: Duration = Duration::from_secs(72 * 3600);
@@ -336,6 +336,7 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     // Raft does not depend on gossip: it dials peers by address.
     let keys = pools.own_keys(Some(&material.seal.gossip_key()))?;
     pools.start(&keys.unwrap_or_default()).await?;
+    let wan_dialer = WanDialer::new(&config.datacenter, &pools, &rpc_material, &resolver, &rng);
     let core = Core::start_with(
         core_settings(&config, &identity, rpc, founding),
         ServerOptions { memory_bytes: lictor_runtime::memory_limit::detect(), ..ServerOptions::of(&config) },
@@ -347,11 +348,12 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
             seal: material.seal,
             logins: login_methods(&config, &resolver),
             pools: Arc::clone(&pools),
-            dial_elsewhere: dial_elsewhere(&rpc_material, &resolver),
+            dial_elsewhere: Arc::clone(&wan_dialer).transports(),
             trust: Some(trust),
         },
     )
     .await?;
+    crate::wan::gateways::start(&core.datacenter, wan_dialer, identity.member(), tasks);
     cert_expiry::watch(&core.datacenter, expiries.clone(), tasks);
     if let Some(data) = config.data_dir.clone() {
         tasks.spawn(quarantine::note_others(Arc::clone(&core.datacenter), identity.node_name.clone(), data));
@@ -397,14 +399,6 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
 fn follow_server_roots(files: Arc<FilesInForce>, trust: Arc<RpcTrust>, tasks: &Tasks) {
     let install_roots = move |roots| trust.set_server_roots(roots);
     tasks.spawn(follow_authorities(files, cert_expiry::RPC, LOOK_INTERVAL, install_roots));
-}
-
-fn dial_elsewhere(material: &Arc<RpcMaterial>, resolver: &Resolver) -> Dial {
-    let (material, resolver) = (Arc::clone(material), resolver.clone());
-    Box::new(move |datacenter| {
-        let transport = TlsTransport::toward(datacenter, Arc::clone(&material), resolver.clone())?;
-        Some(Arc::new(transport) as SharedTransport)
-    })
 }
 
 fn login_methods(config: &Config, resolver: &Resolver) -> LoginMethods {

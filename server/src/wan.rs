@@ -6,10 +6,13 @@
 //! Invariant
 //! - A request from a remote datacenter is never forwarded to a third one, which prevents loops.
 
+pub(crate) mod dialer;
+pub(crate) mod gateways;
+mod tunnel;
 mod upstreams;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lictor_agent_core::serf::{self, ServersByDatacenter};
@@ -39,6 +42,7 @@ pub(crate) struct OtherDatacenters {
     ways: Mutex<BTreeMap<String, Way>>,
     /// Whether `ways` has an entry.
     exist: watch::Sender<bool>,
+    pub(crate) tunnel: OnceLock<Arc<tunnel::GossipTunnel>>,
 }
 
 /// Another datacenter, as the relay uses it. Clones share the connections and the limit.
@@ -62,7 +66,15 @@ struct Way {
 impl OtherDatacenters {
     /// Creates an empty route table. A request waits up to `hold` for a server.
     pub(crate) fn new(dial: Dial, hold: Duration, rng: Arc<dyn Rng>, tasks: &Tasks) -> Self {
-        Self { dial, hold, rng, tasks: tasks.child(), ways: Mutex::default(), exist: watch::Sender::new(false) }
+        Self {
+            dial,
+            hold,
+            rng,
+            tasks: tasks.child(),
+            ways: Mutex::default(),
+            exist: watch::Sender::new(false),
+            tunnel: OnceLock::new(),
+        }
     }
 
     /// Whether the WAN pool has another datacenter.

@@ -1,8 +1,10 @@
 //! `lictor dev` as a new user sees it: startup, the six suggested commands, and shutdown.
 
+mod cluster;
 mod datacenters;
 mod demo;
 mod dev;
+mod federation;
 mod gateway;
 mod gateways;
 mod machines;

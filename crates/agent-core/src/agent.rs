@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use lictor_config::Config;
+use lictor_peering::federation;
 use lictor_rpc::SharedDatacenter;
 use lictor_rpc::wan_addresses::AtWanAddresses;
 use lictor_runtime::fs::{self, Fs, Open};
@@ -192,6 +193,9 @@ pub(crate) fn node_meta(config: &Config) -> BTreeMap<String, String> {
     meta.insert("consul-network-segment".into(), String::new());
     meta.insert("consul-version".into(), CONSUL_VERSION.into());
     meta.insert("lictor-version".into(), LICTOR_VERSION.into());
+    if config.gossip.wan.is_some_and(|pool| federation::id_in(pool.advertise.ip()).is_some()) {
+        meta.insert(federation::SERVER_META.into(), "true".into());
+    }
     meta
 }
 

@@ -122,6 +122,7 @@ pub(crate) fn build(
         warnings: Vec::new(),
         ignored: Vec::new(),
     };
+    crate::gossip::advertise_gateways(&mut keys, &mut config);
     safety(&mut keys, &mut config);
     Some(config)
 }

@@ -5,11 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lictor_gossip::{Keyring, Timing};
+use lictor_peering::federation::{server_id, virtual_ip};
 use zeroize::Zeroizing;
 
 use crate::addresses::{address, rendered_texts};
 use crate::merged::Keys;
-use crate::{Addresses, Cidr, Host, Ports, join};
+use crate::{Addresses, Cidr, Config, Host, Ports, join};
 
 /// Minimum time before a failed member is reaped, so that a repaired machine can rejoin.
 const RECONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(8 * 3600);
@@ -154,6 +155,21 @@ pub(crate) fn gossip(
         retry_join_wan,
         retry_interval_wan: keys.duration("retry_interval_wan").unwrap_or(Duration::from_secs(30)),
         retry_max_wan: keys.limit("retry_max_wan").unwrap_or(0),
+    }
+}
+
+/// Gives a server behind mesh gateways its virtual WAN address.
+pub(crate) fn advertise_gateways(keys: &mut Keys<'_>, config: &mut Config) {
+    const KEY: &str = "federation.through_mesh_gateways";
+    let Some(pool) = config.gossip.wan.as_mut().filter(|_| keys.flag(KEY) == Some(true)) else { return };
+    let address = virtual_ip(&config.datacenter, server_id(config.node_name.as_str()));
+    pool.advertise.set_ip(address);
+    let allowed = &config.gossip.allowed_wan;
+    if !allowed.is_empty() && !allowed.iter().any(|block| block.holds(address)) {
+        keys.invalid(format!("{KEY} advertises virtual addresses: add fd6c:6963::/32 to serf_wan_allowed_cidrs"));
+    }
+    if !config.mesh_enabled || config.gossip.lan.is_none() {
+        keys.invalid(format!("{KEY} requires connect.enabled and ports.serf_lan"));
     }
 }
 

@@ -42,7 +42,7 @@ const BY_LOGIN: &str = "clients obtain certificates by logging in, which every s
                         `lictor join-token create` in the client's login_token_file; a token created with -reusable \
                         can be shared by all machines of one image";
 
-const WITHOUT_GATEWAYS: &str = "datacenters connect directly; WAN federation through mesh gateways is not supported";
+const GATEWAY_FEDERATION: &str = "set federation.through_mesh_gateways, and list the gateways in retry_join_wan";
 
 const FIXED_TIMEOUTS: &str = "the HTTP timeouts are fixed, and never end a blocking query";
 
@@ -70,7 +70,7 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("cache", NOT_CACHED),
     quiet("check_deregister_interval_min", "the minimum is fixed at one minute"),
     quiet("cloud", "HCP integration is not supported"),
-    warn("connect.enable_mesh_gateway_wan_federation", WITHOUT_GATEWAYS).unless("false"),
+    warn("connect.enable_mesh_gateway_wan_federation", GATEWAY_FEDERATION).unless("false"),
     quiet("connect.enable_serverless_plugin", "the serverless plugin is not supported"),
     quiet("connect.test_ca_leaf_root_change_spread", "only Consul's own tests use it"),
     warn("connect.virtual_ip_cidr_v4", "virtual IPs are always in 240.0.0.0/4").unless("\"240.0.0.0/4\""),
@@ -83,7 +83,7 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("enable_central_service_config", "central service configuration is always merged for requests that need it"),
     quiet("enable_debug", "profiling endpoints are not supported").unless("false"),
     quiet("experiments", "Lictor has no experimental features"),
-    quiet("federation_state_anti_entropy_sync_interval", WITHOUT_GATEWAYS),
+    quiet("federation_state_anti_entropy_sync_interval", GATEWAY_FEDERATION),
     warn("http_config.idle_timeout", FIXED_TIMEOUTS),
     warn("http_config.read_header_timeout", FIXED_TIMEOUTS),
     warn("http_config.read_timeout", FIXED_TIMEOUTS),
@@ -94,10 +94,10 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("performance.enable_xds_load_balancing", "xDS streams are never rebalanced").unless("false"),
     quiet("performance.grpc_keepalive_interval", "idle gRPC connections are closed after a fixed timeout"),
     quiet("performance.grpc_keepalive_timeout", "idle gRPC connections are closed after a fixed timeout"),
-    warn("primary_gateways", WITHOUT_GATEWAYS).unless("[]"),
+    warn("primary_gateways", GATEWAY_FEDERATION).unless("[]"),
     quiet("ports.proxy_max_port", "managed proxies are not supported"),
     quiet("ports.proxy_min_port", "managed proxies are not supported"),
-    quiet("primary_gateways_interval", WITHOUT_GATEWAYS),
+    quiet("primary_gateways_interval", GATEWAY_FEDERATION),
     quiet("protocol", "agents negotiate the protocol version automatically"),
     quiet("raft_boltdb", "Lictor has a single Raft log store"),
     quiet("raft_logstore", "Lictor has a single Raft log store"),

@@ -42,6 +42,12 @@ pub(crate) fn server_address(entry: &str, server_port: u16) -> Result<String, St
 
 /// Returns the gossip `host:port` for an entry of the list `key`, using `port` if the entry has none.
 pub fn gossip_address(key: &str, entry: &str, port: u16) -> Result<String, String> {
+    if entry.contains('@') && !is_query(entry) {
+        return match lictor_peering::federation::split_join_address(entry.trim()) {
+            Some(_) => Ok(entry.trim().to_owned()),
+            None => Err(format!("{key} {entry:?}: write a mesh gateway as DATACENTER@HOST:PORT")),
+        };
+    }
     let (host, own) = host_and_port(key, entry)?;
     Ok(format!("{host}:{}", own.unwrap_or(port)))
 }

@@ -153,6 +153,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("encrypt", Text),
     ("encrypt_verify_incoming", Flag),
     ("encrypt_verify_outgoing", Flag),
+    ("federation", Object(&[("through_mesh_gateways", Flag)])),
     ("gossip_lan", GOSSIP),
     ("gossip_wan", GOSSIP),
     (

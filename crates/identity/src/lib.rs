@@ -15,6 +15,8 @@ mod compat;
 pub mod credentials;
 pub mod csr;
 pub mod files;
+#[doc(hidden)]
+pub mod gateway_path;
 pub mod insecure;
 pub mod loopback;
 pub mod material;

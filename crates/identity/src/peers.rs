@@ -16,6 +16,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, Error as TlsError, OtherError};
 use x509_parser::extensions::GeneralName;
 
+use crate::gateway_path::{ALPN_GOSSIP, without_id};
 use crate::material::{MaterialError, Roots};
 use crate::pki;
 use crate::server_ca::server_name;
@@ -248,14 +249,15 @@ impl RpcTrust {
             // Login authenticates only by the credential in its message. A certificate must grant nothing extra.
             return Ok(PeerIdentity::Anonymous);
         }
-        if protocol != ALPN_RAFT && protocol != ALPN_RPC {
+        if protocol != ALPN_RAFT && protocol != ALPN_RPC && protocol != ALPN_GOSSIP {
             return Err(PeerError::Protocol(protocol));
         }
         let Some(chain) = chain.filter(|chain| !chain.is_empty()) else {
             return Err(PeerError::NoCertificate { protocol });
         };
         let peer = self.identify(chain, unix_time(now))?;
-        if protocol == ALPN_RAFT && peer != PeerIdentity::Server {
+        let is_any_server = matches!(peer, PeerIdentity::Server | PeerIdentity::ServerElsewhere { .. });
+        if protocol == ALPN_RAFT && peer != PeerIdentity::Server || protocol == ALPN_GOSSIP && !is_any_server {
             return Err(PeerError::Role { peer: describe(&peer), protocol });
         }
         Ok(peer)
@@ -270,8 +272,9 @@ impl RpcTrust {
         now: UnixTime,
     ) -> Result<(), TlsError> {
         self.server_roots.load().verify_server(end_entity, intermediates, now)?;
-        let role = name.to_str();
-        if has_dns_name(end_entity, &role)? { Ok(()) } else { Err(PeerError::NotAServer(role.into_owned()).into()) }
+        let name = name.to_str();
+        let role = without_id(&name).unwrap_or(&name);
+        if has_dns_name(end_entity, role)? { Ok(()) } else { Err(PeerError::NotAServer(role.to_owned()).into()) }
     }
 }
 

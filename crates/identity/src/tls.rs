@@ -26,6 +26,7 @@ use rustls::{
 };
 
 use crate::credentials::Credential;
+use crate::gateway_path::ALPN_GOSSIP;
 use crate::material::{KeyedChain, Roots, provider};
 use crate::peers::{PeerError, RpcTrust, peer_spiffe_id, unix_time};
 use crate::spiffe::{SpiffeId, TrustDomain};
@@ -70,7 +71,8 @@ impl Tls {
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::new(RpcClientVerifier { trust: Arc::clone(trust) }))
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(own.certified())));
-        config.alpn_protocols = [ALPN_RAFT, ALPN_RPC, ALPN_LOGIN].map(|protocol| protocol.as_bytes().to_vec()).into();
+        config.alpn_protocols =
+            [ALPN_RAFT, ALPN_RPC, ALPN_LOGIN, ALPN_GOSSIP].map(|protocol| protocol.as_bytes().to_vec()).into();
         forget_sessions(&mut config);
         Ok(Arc::new(config))
     }

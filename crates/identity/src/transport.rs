@@ -31,6 +31,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
+use crate::gateway_path::{ALPN_GOSSIP, without_id};
 use crate::material::KeyedChain;
 use crate::peers::{PeerError, RpcTrust, valid_until};
 use crate::tls::Tls;
@@ -46,7 +47,7 @@ pub const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 pub const MAX_HANDSHAKES: usize = 256;
 const HANDSHAKES_PER_WORKER: usize = 2;
 /// A server offers this beside [`ALPN_RPC`], for the priority of its handshake. No listener selects it.
-const ALPN_SERVER: &str = "server/1";
+pub(crate) const ALPN_SERVER: &str = "server/1";
 /// How long a restarted server closes agents' connections while it lacks the mesh roots. Released servers look like
 /// agents, and it may need their RPC to get the roots.
 const MESH_ROOTS_LIMIT: Duration = Duration::from_secs(30);
@@ -171,6 +172,12 @@ impl TlsTransport {
     pub fn toward(datacenter: &str, material: Arc<RpcMaterial>, resolver: Resolver) -> Option<Self> {
         let name = material.trust.server_name_in(datacenter)?;
         Some(Self { name, is_server: true, ..Self::dialling(material, resolver) })
+    }
+
+    /// Dials mesh gateways, which select the server by `id`. `None` if that is no DNS label.
+    #[doc(hidden)]
+    pub fn through_gateways(self, id: &str) -> Option<Self> {
+        Some(Self { name: ServerName::try_from(format!("{id}.{}", self.name.to_str())).ok()?, ..self })
     }
 
     /// A server's transport: listens on and dials from `address`. Stopping `tasks` closes the listener.
@@ -373,7 +380,9 @@ async fn handshake(
     // Take no permit before the ClientHello, so that silent connections cannot delay others.
     let mut hello = timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)).await??;
     hello.io.reader_mut().set_limit(u64::MAX);
-    let priority = priority(&hello.client_hello());
+    let is_through_gateway = hello.client_hello().server_name().and_then(without_id).is_some();
+    // Strangers reach a gateway, and their handshakes must not delay those of servers and agents.
+    let priority = if is_through_gateway { Priority::Login } else { priority(&hello.client_hello()) };
     if priority == Priority::Agent && material.is_loading_mesh_roots() {
         return Ok(None);
     }
@@ -398,12 +407,17 @@ async fn handshake(
     let (chain, now) = (session.peer_certificates(), material.tls.clock().now());
     let refused = |error: PeerError| io::Error::new(io::ErrorKind::PermissionDenied, error);
     let peer = material.trust.classify(chain, protocol, now).map_err(refused)?;
+    if is_through_gateway && !matches!(peer, PeerIdentity::ServerElsewhere { .. }) {
+        let message = "only the servers of other datacenters may connect through a mesh gateway";
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+    }
     let valid_for = match (&peer, chain) {
         (PeerIdentity::Server | PeerIdentity::Anonymous, _) | (_, None) => None,
         (_, Some(chain)) => Some(valid_until(chain).map_err(refused)?.duration_since(now).unwrap_or_default()),
     };
     let protocol = String::from_utf8_lossy(protocol.unwrap_or_default()).into_owned();
-    let slot = Some(slot).filter(|_| peer != PeerIdentity::Server);
+    // All remote servers share a gateway's address.
+    let slot = Some(slot).filter(|_| peer != PeerIdentity::Server && !is_through_gateway);
     Ok(Some(Accepted {
         peer,
         protocol,
@@ -421,7 +435,7 @@ fn has_hung_up(stream: &TcpStream) -> bool {
 
 fn priority(hello: &ClientHello<'_>) -> Priority {
     let offers = |protocol: &str| hello.alpn().into_iter().flatten().any(|offered| offered == protocol.as_bytes());
-    if offers(ALPN_RAFT) || offers(ALPN_SERVER) {
+    if offers(ALPN_RAFT) || offers(ALPN_SERVER) || offers(ALPN_GOSSIP) {
         Priority::Server
     } else if offers(ALPN_RPC) {
         Priority::Agent

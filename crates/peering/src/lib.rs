@@ -11,6 +11,7 @@
 //! - No list of a peer is decoded before its size is known to be within [`limits`].
 
 pub mod export;
+pub mod federation;
 pub mod framing;
 pub mod import;
 mod intentions;

@@ -112,6 +112,36 @@ pub struct GatewayRoutes {
     /// The gateways of peers, by [`crate::names::ExportedName::suffix`].
     #[n(2)]
     pub egress: BTreeMap<String, BTreeSet<Address>>,
+    /// What the other datacenters of our federation may reach, if our servers are behind the gateways.
+    #[n(3)]
+    pub federation: Option<FederationRoutes>,
+}
+
+/// See [`GatewayRoutes`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct FederationRoutes {
+    /// The server ports, by [`crate::federation::server_id`].
+    #[n(0)]
+    pub servers: BTreeMap<u64, BTreeSet<Address>>,
+    /// By [`crate::federation::named_target`].
+    #[n(1)]
+    pub targets: BTreeMap<String, Subset>,
+}
+
+/// Selects mesh instances.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(map)]
+pub struct Subset {
+    /// Their service.
+    #[n(0)]
+    pub service: String,
+    /// Empty for all.
+    #[n(1)]
+    pub filter: String,
+    /// Whether a warning excludes an instance.
+    #[n(2)]
+    pub only_passing: bool,
 }
 
 /// See [`GatewayRoutes`].

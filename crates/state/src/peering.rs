@@ -2,6 +2,7 @@
 
 mod callers;
 mod exports;
+mod federation;
 mod gateways;
 mod imports;
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! The server port: one listener for three protocols, selected by ALPN.
+//! The server port: one listener for four protocols, selected by ALPN.
 //!
 //! - `raft/1`: servers only; handed to consensus.
 //! - `h2`: RPC of agents and servers.
+//! - `gossip/1`: servers only; WAN gossip with servers behind mesh gateways.
 //! - `login/1`: any client with a login credential. After a grant, the connection serves the RPC of that agent.
 //!
 //! The TLS handshake identifies the peer before any protocol data is read. Connection limits for agents and logins
@@ -14,6 +15,7 @@ mod stream;
 use std::io;
 use std::sync::Arc;
 
+use lictor_identity::gateway_path::ALPN_GOSSIP;
 use lictor_rpc::connection::{Handler, serve_connection};
 use lictor_rpc::extension::{ExtendedRequest, ExtendedResponse, Inquiry, InquiryResponse};
 use lictor_rpc::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
@@ -74,6 +76,11 @@ pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport
                         tracing::debug!(address = %accepted.address, %error, "Raft stream closed");
                     }
                 });
+            }
+            ALPN_GOSSIP => {
+                if let Some(tunnel) = datacenter.remote_datacenters.tunnel.get() {
+                    tunnel.accept(accepted);
+                }
             }
             ALPN_LOGIN => tasks.spawn(port.clone().serve_login(accepted)),
             _ => port.spawn_rpc(accepted),
@@ -198,8 +205,10 @@ async fn serve_other_datacenter(datacenter: &ServerDatacenter, request: Request)
         )));
     }
     let as_anybody = Request { credential: Credential::anonymous(), ..request.clone() };
-    match datacenter.serve_remote(request).await {
-        Response::Refused(error) if error == ApiError::acl_not_found() => datacenter.serve_remote(as_anybody).await,
+    match datacenter.serve_with_gateways(request).await {
+        Response::Refused(error) if error == ApiError::acl_not_found() => {
+            datacenter.serve_with_gateways(as_anybody).await
+        }
         response => response,
     }
 }

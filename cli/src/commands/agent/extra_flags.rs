@@ -66,7 +66,7 @@ pub(super) struct ExtraFlags {
     /// Alias of -read-replica.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = go_bool)]
     non_voting_server: Option<bool>,
-    /// Ignored: servers federate directly, not through mesh gateways.
+    /// Ignored: use `-retry-join-wan DATACENTER@HOST:PORT`.
     #[arg(long, value_name = "ADDRESS")]
     primary_gateway: Vec<String>,
     /// Ignored: network segments are a Consul Enterprise feature.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use lictor_peering::federation::GATEWAY_TAG;
 use lictor_peering::mesh::EGRESS_TAG;
 use lictor_proxy_config::PassthroughSnapshot;
 use lictor_types::config_entry::ConfigKind;
@@ -68,20 +69,30 @@ impl ProxyState {
         let topics = names.map(|name| Subscription::Gateway(datacenter.to_owned(), name.as_str().to_owned()));
         let instances: Option<Vec<_>> = topics.map(|topic| self.instances(&topic)).collect();
         let gateways = instances?.into_iter().flatten().filter(|it| it.service.kind == KIND_MESH_GATEWAY);
-        // The built-in gateway serves only peers.
+        // The built-in gateway is reached only by the addresses that its servers give to instances.
         Some(gateways.filter(|it| !it.service.tagged_addresses.contains_key(EGRESS_TAG)).collect())
+    }
+
+    /// Whether the target's datacenter has given its instances the addresses of its gateways, which any mode dials.
+    fn is_behind_gateways(&self, target: &ChainTarget) -> bool {
+        let read = self.reads.get(&Subscription::Instances(target.id.clone()));
+        matches!(read.map(|it| &it.answer), Some(Answer::CheckServiceNodes(instances))
+            if instances.first().is_some_and(|it| it.service.tagged_addresses.contains_key(GATEWAY_TAG)))
     }
 
     /// The subscriptions for the gateways on the path to `target`.
     pub(super) fn of_detour(&self, target: &ChainTarget, here: &str) -> WatchSpecs {
-        detour(target, here).map(|datacenter| self.of_gateways(datacenter)).unwrap_or_default()
+        let datacenter = detour(target, here).filter(|_| !self.is_behind_gateways(target));
+        datacenter.map(|datacenter| self.of_gateways(datacenter)).unwrap_or_default()
     }
 
     /// The endpoints for `target`: its instances, or the gateways as long as one instance is healthy. `None` while
     /// unknown.
     pub(super) fn reached(&self, target: &ChainTarget, here: &str) -> Option<Vec<CheckServiceNode>> {
         let instances = self.instances(&Subscription::Instances(target.id.clone()))?;
-        let Some(datacenter) = detour(target, here) else { return Some(instances) };
+        let Some(datacenter) = detour(target, here).filter(|_| !self.is_behind_gateways(target)) else {
+            return Some(instances);
+        };
         let is_healthy = |it: &CheckServiceNode| it.checks.iter().all(|check| check.status != CheckStatus::Critical);
         if instances.iter().any(is_healthy) { self.gateways(datacenter) } else { Some(Vec::new()) }
     }

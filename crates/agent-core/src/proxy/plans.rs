@@ -21,8 +21,9 @@ use lictor_peering::mesh::PeerTargets;
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::discovery_chain::ChainAnswer;
+use lictor_types::query::ServiceQuery;
 use lictor_types::service::{KIND_CONNECT_PROXY, Upstream};
-use lictor_types::{NodeService, Query, ServiceName};
+use lictor_types::{NodeService, Query, Selection, ServiceName};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -40,6 +41,16 @@ pub fn registration(service: &ServiceName) -> NodeService {
     proxy.kind = KIND_CONNECT_PROXY.into();
     proxy.proxy.destination_service_name = service.as_str().into();
     proxy
+}
+
+/// The query for those mesh instances of `service` that match `filter`, if there is one.
+#[doc(hidden)]
+pub fn subset_query(service: ServiceName, filter: &str, passing: bool) -> Query {
+    let all = Query::HealthService(ServiceQuery { connect: true, passing, ..ServiceQuery::all(service) });
+    if filter.is_empty() {
+        return all;
+    }
+    Query::Selected(Box::new(Selection { query: all, filter: filter.to_owned(), near: None, merge: None }))
 }
 
 /// The source of one proxy's plans.

@@ -12,14 +12,15 @@ use lictor_types::gateway::{
     GatewayService, KIND_INGRESS_GATEWAY, KIND_MESH_GATEWAY, KIND_TERMINATING_GATEWAY, is_gateway,
 };
 use lictor_types::json::Opaque;
-use lictor_types::query::{IntentionMatch, ServiceQuery};
+use lictor_types::query::IntentionMatch;
 use lictor_types::service::{KIND_CONNECT_PROXY, Upstream};
 use lictor_types::{
-    Answer, ApiError, CaRoots, CheckServiceNode, Intention, NodeName, NodeService, Query, Read, Selection, ServiceName,
+    Answer, ApiError, CaRoots, CheckServiceNode, Intention, NodeName, NodeService, Query, Read, ServiceName,
 };
 use serde_json::Value;
 
 use super::mesh_gateway::about_mesh;
+use super::plans::subset_query;
 use super::subscription::{Subscription, WatchSpec, WatchSpecs};
 use super::transparent::{self, IMPLIED_MAX};
 use super::{ingress, prepared_query};
@@ -107,14 +108,7 @@ fn instances_of(target: &ChainTarget) -> Option<WatchSpec> {
 /// The query for the mesh instances in a service subset.
 pub(super) fn connected(service: ServiceName, subset: &Opaque, datacenter: &str) -> WatchSpec {
     let passing = subset.get("OnlyPassing").is_some_and(|it| *it == true);
-    let all = Query::HealthService(ServiceQuery { connect: true, passing, ..ServiceQuery::all(service) });
-    let query = match subset.text("Filter") {
-        "" => all,
-        filter => {
-            Query::Selected(Box::new(Selection { query: all, filter: filter.to_owned(), near: None, merge: None }))
-        }
-    };
-    WatchSpec::Read { datacenter: datacenter.to_owned(), query }
+    WatchSpec::Read { datacenter: datacenter.to_owned(), query: subset_query(service, subset.text("Filter"), passing) }
 }
 
 impl ProxyState {

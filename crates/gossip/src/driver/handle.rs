@@ -8,6 +8,7 @@ use lictor_runtime::Resolver;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, mpsc, oneshot};
 
+use super::tunnel::{Tunnel, TunnelSlot};
 use crate::core::{Core, EventError, KeyOperation, KeyReport, QueryError, QueryOptions, Question};
 use crate::event::{Event, Member};
 use crate::keyring::{KeyError, decode_key};
@@ -109,6 +110,7 @@ pub struct Gossip {
     pub(super) address: SocketAddr,
     pub(super) resolver: Resolver,
     pub(super) metrics: Arc<Mutex<GossipMetrics>>,
+    pub(super) tunnel: TunnelSlot,
 }
 
 impl std::fmt::Debug for Gossip {
@@ -121,6 +123,12 @@ impl Gossip {
     /// The advertise address.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Uses `tunnel` until its owner drops it. A pool takes only one.
+    #[doc(hidden)]
+    pub fn set_tunnel(&self, tunnel: &Arc<dyn Tunnel>) {
+        self.tunnel.set(tunnel);
     }
 
     /// Metrics as of the last timer tick, about one second old.
@@ -179,6 +187,10 @@ impl Gossip {
     pub async fn join(&self, addresses: &[String], ignore_old: bool) -> Result<usize, GossipError> {
         let (mut resolved, mut failures) = (Vec::new(), Vec::new());
         for address in addresses {
+            if let Some(member) = self.tunnel.get().and_then(|tunnel| tunnel.resolve(address)) {
+                resolved.push(member);
+                continue;
+            }
             let index = address.rsplit_once('/').map_or(address.as_str(), |(_, index)| index);
             match self.resolver.resolve(index).await {
                 Ok(found) => resolved.extend(found),

@@ -14,6 +14,7 @@
 mod files;
 mod handle;
 mod streams;
+mod tunnel;
 
 use std::collections::HashMap;
 use std::io;
@@ -40,6 +41,9 @@ use files::Files;
 pub use handle::{Answer, Answers, Gossip, GossipError};
 use handle::{Command, Wait, Waiting};
 use streams::Inbound;
+#[doc(hidden)]
+pub use tunnel::Tunnel;
+use tunnel::TunnelSlot;
 
 /// Capacity of the command queue.
 const MAX_COMMANDS: usize = 64;
@@ -152,7 +156,9 @@ impl Gossip {
         streams::accept(streams, inbound, stream_timeout, tasks);
         let (results, ended) = mpsc::channel(MAX_COMMANDS);
         let metrics = Arc::new(Mutex::new(core.figures()));
+        let tunnel = TunnelSlot::default();
         let member = Driver {
+            tunnel: tunnel.clone(),
             metrics: Arc::clone(&metrics),
             core,
             files,
@@ -168,7 +174,7 @@ impl Gossip {
             answers: HashMap::new(),
         };
         tasks.spawn_to_end(member.run());
-        Ok(Self { commands, events, address: own, resolver: settings.resolver, metrics })
+        Ok(Self { commands, events, address: own, resolver: settings.resolver, metrics, tunnel })
     }
 }
 
@@ -178,6 +184,7 @@ struct Driver {
     core: Core,
     files: Files,
     packets: UdpSocket,
+    tunnel: TunnelSlot,
     tasks: Tasks,
     start: Instant,
     commands: mpsc::Receiver<Command>,
@@ -256,15 +263,18 @@ impl Driver {
             match output {
                 Output::Packet { to, bytes } => {
                     // The protocol tolerates packet loss, so a failed send is not retried.
-                    if let Err(error) = self.packets.send_to(&bytes, to).await {
+                    if let Some(tunnel) = self.tunnel.to(to) {
+                        tunnel.send(to, &bytes);
+                    } else if let Err(error) = self.packets.send_to(&bytes, to).await {
                         tracing::trace!(%to, %error, "failed to send gossip packet");
                     }
                     self.core.recycle(bytes);
                 }
                 Output::Exchange { id, to, bytes, within } => {
                     let results = self.results.clone();
+                    let tunnel = self.tunnel.to(to);
                     self.tasks.spawn(async move {
-                        let result = streams::exchange(to, &bytes, within).await;
+                        let result = streams::exchange(to, tunnel, bytes, within).await;
                         // Fails only if the member has stopped.
                         let _ = results.send((id, result)).await;
                     });

@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
+use super::Tunnel;
 use crate::wire::stream::Assembler;
 
 /// Maximum number of concurrent inbound streams, as in memberlist.
@@ -120,10 +121,18 @@ async fn serve(
 }
 
 /// Opens a stream, writes `bytes` and reads one message.
-pub(super) async fn exchange(to: SocketAddr, bytes: &[u8], within: Duration) -> Result<Vec<u8>, String> {
+pub(super) async fn exchange(
+    to: SocketAddr,
+    tunnel: Option<Arc<dyn Tunnel>>,
+    bytes: Vec<u8>,
+    within: Duration,
+) -> Result<Vec<u8>, String> {
     let work = async {
+        if let Some(tunnel) = tunnel {
+            return tunnel.exchange(to, bytes).await;
+        }
         let mut stream = TcpStream::connect(to).await?;
-        stream.write_all(bytes).await?;
+        stream.write_all(&bytes).await?;
         let mut share = Share { all: Arc::new(AtomicUsize::new(0)), mine: 0 };
         read_message(&mut stream, &mut share).await
     };

@@ -15,6 +15,7 @@ const CLIENT_HELLO: u8 = 1;
 const SERVER_NAME: [u8; 2] = [0, 0];
 
 /// A complete ClientHello.
+#[derive(Clone)]
 pub(super) struct ClientHello {
     server_name: Option<String>,
     /// Its records, as they were consumed.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! peers' port ─┬─ an exported TCP service, or our servers ─> passed through
+//!              ├─ for our federation, any mesh service or one server ─> passed through
 //!              └─ an exported HTTP service ─> terminated ─> its chain, with the caller in x-forwarded-client-cert
 //! egress port ─── an imported service ─> passed to its peer's gateways
 //! ```
@@ -18,11 +19,12 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
-use lictor_identity::peer_spiffe_id;
 use lictor_identity::tls::peering::PeerTrust;
+use lictor_identity::{gateway_path, peer_spiffe_id};
 use lictor_peering::mesh::GatewayRoutes;
-use lictor_runtime::AcceptFailures;
+use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::transport::Boxed;
+use lictor_runtime::{AcceptFailures, ConnLimit};
 use lictor_types::ServiceName;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
@@ -40,6 +42,10 @@ use crate::plans::PlanSource;
 use crate::telemetry::span::spawn_connection;
 use crate::telemetry::{DirectionMetrics, FailureCause, count};
 use routes::{Route, Routes};
+
+/// The connections that one source opens to one server within [`HANDSHAKE_LIMIT`]. It is half of the handshakes that a
+/// server allows the gateway.
+const NEW_CONNECTIONS_MAX: usize = 32;
 
 /// Whom a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,10 +72,11 @@ impl MeshGateway {
         service: ServiceName,
         dialer: Dialer,
         plans: Arc<dyn PlanSource>,
+        queries: QueryWatcher,
         metrics: DirectionMetrics,
         drain: Drain,
     ) -> Arc<Self> {
-        Arc::new(Self { routes: Routes::new(service, dialer.clone(), plans), dialer, metrics, drain })
+        Arc::new(Self { routes: Routes::new(service, dialer.clone(), plans, queries), dialer, metrics, drain })
     }
 
     /// Replaces the routes.
@@ -106,7 +113,7 @@ impl MeshGateway {
         let Some(_permit) = self.metrics.connections.enter().filter(|_| memory::has_room()) else {
             return count(&counters.full);
         };
-        let opened = Box::pin(timeout(HANDSHAKE_LIMIT, self.open(socket, side))).await;
+        let opened = Box::pin(timeout(HANDSHAKE_LIMIT, self.open(socket, caller, side))).await;
         drop(opening);
         let (stream, transit, route) = match opened.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(Some(opened)) => opened,
@@ -132,19 +139,41 @@ impl MeshGateway {
     }
 
     /// `None` without a ClientHello.
-    async fn open(&self, socket: TcpStream, side: Side) -> io::Result<Option<(Stream, Transit, Route)>> {
+    async fn open(
+        &self,
+        socket: TcpStream,
+        caller: SocketAddr,
+        side: Side,
+    ) -> io::Result<Option<(Stream, Transit, Route)>> {
         socket::prepare(&socket)?;
         let mut io = ReadAhead::from(socket);
         let Ok(hello) = client_hello::read(&mut io).await else { return Ok(None) };
         let name = hello.server_name().unwrap_or_default();
         let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("no route has the server name {name:?}"));
         let (route, trust) = self.routes.select(name, side).ok_or_else(unknown)?;
+        if let Some(sources) = &route.sources {
+            self.admit_to_server(hello.clone(), caller, sources)?;
+        }
         route.upstream.loaded().await;
         let (stream, transit) = match trust.filter(|_| route.upstream.plan().protocol.is_http()) {
             Some(trust) => Box::pin(self.terminate(hello, io, &route, &trust)).await?,
             None => (io.into_plain(&hello.bytes), Transit::Passthrough),
         };
         Ok(Some((stream, transit, route)))
+    }
+
+    fn admit_to_server(&self, hello: ClientHello, caller: SocketAddr, sources: &Arc<ConnLimit>) -> io::Result<()> {
+        if !gateway_path::may_pass(&hello.accept().map_err(io::Error::other)?.client_hello()) {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "only RPC and gossip may reach a server"));
+        }
+        let permit = sources.take(caller.ip(), NEW_CONNECTIONS_MAX);
+        let permit = permit.ok_or_else(|| io::Error::other("this source opens too many connections to a server"))?;
+        // The gateway cannot see when the server has authenticated the caller.
+        self.dialer.tasks.spawn(async move {
+            tokio::time::sleep(HANDSHAKE_LIMIT).await;
+            drop(permit);
+        });
+        Ok(())
     }
 
     async fn terminate(

@@ -37,7 +37,7 @@ fn import_of(query: &PeerServiceQuery) -> String {
 
 /// The addresses under `tag` of those instances that have no failing check, or else of all. A gateway that only its
 /// own servers have lost may still serve.
-fn addresses<'a>(instances: impl Iterator<Item = &'a CheckServiceNode>, tag: &str) -> BTreeSet<Address> {
+pub(super) fn addresses<'a>(instances: impl Iterator<Item = &'a CheckServiceNode>, tag: &str) -> BTreeSet<Address> {
     let is_passing = |entry: &&CheckServiceNode| entry.checks.iter().all(|check| check.status != CheckStatus::Critical);
     let (passing, failing): (Vec<_>, Vec<_>) = instances.take(GATEWAYS_MAX).partition(is_passing);
     let all = if passing.is_empty() { failing } else { passing }.into_iter().map(|entry| mesh::address(entry, tag));
@@ -70,8 +70,7 @@ impl Store {
         let bundle = self.peering(&query.peer).and_then(|peering| peering.bundle.clone()).unwrap_or_default();
         let (access, mut gateways) = self.imported_gateways(&query.peer, &import, &bundle).unwrap_or_default();
         if query.is_local_mode {
-            let of_gateways = self.services_of_kind(KIND_MESH_GATEWAY).map(|it| self.exported_index(it.name.as_str()));
-            index = of_gateways.fold(index.max(self.indexes.of_extinction(Table::Services)), Index::max);
+            index = index.max(self.mesh_gateways_index());
             if !gateways.is_empty() {
                 gateways = addresses(self.mesh_gateways().iter(), EGRESS_TAG);
             }
@@ -81,7 +80,7 @@ impl Store {
 
     /// The routes of our mesh gateways. They pass peers on to the servers only with a `server_port`.
     pub fn gateway_routes(&self, server_port: Option<u16>) -> (Index, GatewayRoutes) {
-        let mut routes = GatewayRoutes::default();
+        let mut routes = GatewayRoutes { federation: self.federation_routes(), ..GatewayRoutes::default() };
         let mut peerings: Vec<_> = self.peerings().collect();
         // A peer that claims the names of an older one does not get its calls.
         peerings.sort_by_key(|peering| peering.create_index);
@@ -111,6 +110,11 @@ impl Store {
 }
 
 impl Store {
+    pub(super) fn mesh_gateways_index(&self) -> Index {
+        let of_gateways = self.services_of_kind(KIND_MESH_GATEWAY).map(|it| self.exported_index(it.name.as_str()));
+        of_gateways.fold(self.indexes.of_extinction(Table::Services), Index::max)
+    }
+
     fn imported_gateways(
         &self,
         peer: &str,

@@ -86,6 +86,11 @@ impl AgentApi {
     async fn query(&self, query: Query, after: Option<Index>) -> Result<(Answer, u64), ClientError> {
         let after = after.map(|after| after.0.to_string());
         let mut params: Vec<(&str, &str)> = after.iter().flat_map(|after| [("index", after.as_str()), WAIT]).collect();
+        let (query, filter) = match query {
+            Query::Selected(selection) => (selection.query, Some(selection.filter)),
+            query => (query, None),
+        };
+        params.extend(filter.as_deref().map(|filter| ("filter", filter)));
         match query {
             Query::CaRoots => {
                 let (roots, meta) = self.0.get_json("/v1/agent/connect/ca/roots", &params).await?;

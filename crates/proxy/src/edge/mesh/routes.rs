@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use lictor_agent_core::proxy::plans::registration;
+use lictor_agent_core::proxy::plans::{registration, subset_query};
 use lictor_identity::SpiffeId;
 use lictor_identity::tls::peering::PeerTrust;
-use lictor_peering::mesh::{Address, GatewayRoutes};
+use lictor_peering::federation::{named_server, named_target};
+use lictor_peering::mesh::{Address, GatewayRoutes, Subset};
 use lictor_peering::names::{self, ExportedName};
 use lictor_proxy_config::{Destination, Endpoint, HeaderChanges, UpstreamPlan};
-use lictor_types::{ServiceName, service};
+use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_runtime::ConnLimit;
+use lictor_types::{Answer, Read, ServiceName, service};
 use parking_lot::Mutex;
 
 use super::Side;
@@ -21,7 +24,12 @@ use crate::plans::PlanSource;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
+    /// For peers.
     Servers,
+    /// For the federation, by ID.
+    Server(u64),
+    /// For the federation, whose proxies have applied the chain already.
+    Target(String, Subset),
     Export {
         peer: String,
         service: String,
@@ -38,12 +46,17 @@ pub(super) struct Route {
     pub(super) dialer: Dialer,
     /// Shared by the routes of one peer.
     pub(super) connections: Connections,
+    /// For a server port, the new connections of each source.
+    pub(super) sources: Option<Arc<ConnLimit>>,
 }
 
 pub(super) struct Routes {
     gateway: ServiceName,
     dialer: Dialer,
     plans: Arc<dyn PlanSource>,
+    queries: QueryWatcher,
+    /// Shared by the calls of other datacenters.
+    federated: Connections,
     state: Mutex<State>,
 }
 
@@ -63,16 +76,20 @@ impl Key {
     fn exists_in(&self, routes: &GatewayRoutes) -> bool {
         match self {
             Self::Export { peer, service } => routes.exports.get(peer).is_some_and(|it| it.services.contains(service)),
+            Self::Target(name, subset) => {
+                routes.federation.as_ref().and_then(|it| it.targets.get(name)) == Some(subset)
+            }
             _ => self.addresses(routes).is_some_and(|addresses| !addresses.is_empty()),
         }
     }
 
-    /// An export has its chain instead.
+    /// A service follows its instances instead.
     fn addresses<'a>(&self, routes: &'a GatewayRoutes) -> Option<&'a BTreeSet<Address>> {
         match self {
             Self::Servers => Some(&routes.servers),
             Self::Egress(suffix) => routes.egress.get(suffix),
-            Self::Export { .. } => None,
+            Self::Server(id) => routes.federation.as_ref()?.servers.get(id),
+            Self::Export { .. } | Self::Target(..) => None,
         }
     }
 }
@@ -88,8 +105,8 @@ impl Route {
 }
 
 impl Routes {
-    pub(super) fn new(gateway: ServiceName, dialer: Dialer, plans: Arc<dyn PlanSource>) -> Self {
-        Self { gateway, dialer, plans, state: Mutex::default() }
+    pub(super) fn new(gateway: ServiceName, dialer: Dialer, plans: Arc<dyn PlanSource>, queries: QueryWatcher) -> Self {
+        Self { gateway, dialer, plans, queries, federated: half_of_connections(), state: Mutex::default() }
     }
 
     pub(super) fn apply(&self, desired: GatewayRoutes) {
@@ -127,10 +144,21 @@ impl Routes {
             (Side::Peers, None) if server_name == names::server_name(datacenter.as_str(), trust_domain.as_str()) => {
                 (Key::Servers, None)
             }
+            (Side::Peers, None) => match named_target(server_name, datacenter.as_str(), trust_domain.as_str()) {
+                Some(name) => {
+                    let subset = state.desired.federation.as_ref()?.targets.get(&name)?;
+                    (Key::Target(name, subset.clone()), None)
+                }
+                None => (Key::Server(named_server(server_name, datacenter.as_str())?), None),
+            },
             _ => return None,
         };
         if !state.running.contains_key(&key) && key.exists_in(&state.desired) {
-            let connections = peer.map_or_else(half_of_connections, |(_, connections)| connections.clone());
+            let connections = match (peer, &key) {
+                (Some((_, connections)), _) => connections.clone(),
+                (None, Key::Target(..)) => self.federated.clone(),
+                (None, _) => half_of_connections(),
+            };
             let route = self.start(&key, own.id(), connections)?;
             key.addresses(&state.desired).inspect(|addresses| route.set_addresses(addresses));
             state.running.insert(key.clone(), route);
@@ -140,7 +168,8 @@ impl Routes {
 
     fn start(&self, key: &Key, own: &SpiffeId, connections: Connections) -> Option<Route> {
         let name = match key {
-            Key::Servers => "consul",
+            Key::Servers | Key::Server(_) => "consul",
+            Key::Target(_, subset) => &subset.service,
             Key::Export { service: name, .. } | Key::Egress(name) => name,
         };
         let upstream = Arc::new(Upstream::new(name.parse().ok()?, own.clone()));
@@ -156,8 +185,21 @@ impl Routes {
                 plans.upstream(proxy, service::Upstream::new(service), &mut apply).await;
             });
         }
-        Some(Route { upstream, dialer, connections })
+        if let Key::Target(_, subset) = key {
+            dialer.tasks.spawn(follow_subset(self.queries.clone(), subset.clone(), Arc::clone(&upstream)));
+        }
+        Some(Route { upstream, dialer, connections, sources: matches!(key, Key::Server(_)).then(Arc::default) })
     }
+}
+
+async fn follow_subset(queries: QueryWatcher, subset: Subset, upstream: Arc<Upstream>) {
+    let query = subset_query(upstream.service().clone(), &subset.filter, subset.only_passing);
+    let apply = |read: Read| {
+        if let Answer::CheckServiceNodes(instances) = read.answer {
+            upstream.apply(UpstreamPlan::direct(&subset.service, "", &instances));
+        }
+    };
+    queries.follow_endpoints(&format!("instances of {}", subset.service), query, apply).await;
 }
 
 /// The plan of an exported service for the calls of `peer`.
