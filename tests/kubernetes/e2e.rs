@@ -343,6 +343,13 @@ fn peering() {
 }
 
 #[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn wan_gateways() {
+    let phases = [IMAGES, NODE, phase("federate", 1500, federation::through_gateways)];
+    suite::run("wan_gateways", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
 #[ignore = "needs root, a cluster and the binary of release 0.1.0: see tests/kubernetes/README.md"]
 fn upgrade_0_1_0() {
     let phases = [

@@ -3,6 +3,7 @@
 //! [`start`] creates them, each with the workloads `api` and `web`. The phases up to [`stop`] run in any order.
 
 mod calls;
+mod gateways;
 mod machine;
 mod operations;
 mod restore;
@@ -10,6 +11,7 @@ mod restore;
 use serde_json::{Value, json};
 
 pub(crate) use calls::{calls_cross_datacenters, resolver_fails_over, secondary_outlives_the_primary};
+pub(crate) use gateways::through_gateways;
 pub(crate) use machine::machine_joins;
 pub(crate) use operations::{keys_rotate_everywhere, servers_advertise_load_balancers};
 pub(crate) use restore::primary_is_restored;

@@ -50,15 +50,12 @@ impl<'a> Link<'a> {
         Ok(Self(ends))
     }
 
-    /// Gives the LoadBalancer `service` of each cluster an address.
-    pub(crate) fn assign_addresses(&self, service: &str) -> Outcome {
-        for (end, number) in self.0.into_iter().zip(1..) {
-            let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": format!("198.19.{number}.1")}]}}});
-            let patch =
-                format!("kubectl patch -n {SYSTEM} service {service} --subresource=status --type=merge -p {status}");
-            end.eventually("the gateway's Service", seconds(120), || run(end, &patch))?;
-        }
-        Ok(())
+    /// Gives the LoadBalancer `service` of the cluster `end` the address `host` of its range.
+    pub(crate) fn assign_address(&self, end: usize, service: &str, host: u8) -> Outcome {
+        let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": format!("198.19.{}.{host}", end + 1)}]}}});
+        let patch =
+            format!("kubectl patch -n {SYSTEM} service {service} --subresource=status --type=merge -p {status}");
+        self.0[end].eventually("the gateway's Service", seconds(180), || run(self.0[end], &patch))
     }
 
     /// Drops every packet, or stops doing so.

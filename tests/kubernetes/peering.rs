@@ -14,30 +14,39 @@ use crate::{
     plugin, seconds,
 };
 
-const GATEWAY: &str = "dc1-mesh-gateway";
+pub(crate) const GATEWAY: &str = "dc1-mesh-gateway";
 /// The upstream of `web` to the peer's `api`.
-const REMOTE: &str = "http://127.0.0.1:9001/";
+pub(crate) const REMOTE: &str = "http://127.0.0.1:9001/";
 const ACCEPTOR: &str = "peeringacceptor/west";
 const DIALER: &str = "peeringdialer/east";
 
 pub(crate) fn two_clusters(east: &Fixture) -> Outcome {
+    with_twin(east, scenario)
+}
+
+/// Starts a second cluster, installs the operator in both, and runs `scenario`.
+pub(crate) fn with_twin(east: &Fixture, scenario: fn(&Harness, &Harness) -> Outcome) -> Outcome {
     let mut west = Fixture { harness: east.harness.twin(), token: OnceCell::new() };
     west.harness.script(seconds(30), &["stop"])?;
     west.harness.clear_scratch()?;
     images::build(&west)?;
     install::node(&west)?;
-    [east, &west].into_iter().try_for_each(install_datacenter)?;
+    [east, &west].into_iter().try_for_each(install_operator)?;
     scenario(&east.harness, &west.harness).inspect_err(|_| west.harness.report_failure())
 }
 
 fn scenario(east: &Harness, west: &Harness) -> Outcome {
+    [east, west].into_iter().try_for_each(|cluster| cluster.apply(&datacenter()))?;
     let link = Link::new([east, west])?;
     let secret = json!({"peer": {"secret": {"name": "peering-token", "key": "data", "backend": "kubernetes"}}});
     east.apply(&config("PeeringAcceptor", SYSTEM, "west", secret))?;
     has_condition(east, ACCEPTOR, "Synced", "its Service has no address")?;
-    link.assign_addresses(GATEWAY)?;
-    deploy(east, "west")?;
-    deploy(west, "east")?;
+    [0, 1].into_iter().try_for_each(|end| link.assign_address(end, GATEWAY, 1))?;
+    for (cluster, peer) in [(east, "west"), (west, "east")] {
+        deploy(cluster, &format!("api.svc.{peer}.peer:9001"))?;
+        let exported = json!({"services": [{"name": "api", "namespace": TRANSPARENT, "consumers": [{"peer": peer}]}]});
+        cluster.apply_config([config("ExportedServices", SYSTEM, "default", exported)])?;
+    }
     let peer = |kubeconfig: &str| {
         let line = format!("peer east west --kubeconfig {kubeconfig} --timeout 90s");
         plugin::check(east, &line, 1, "confirm with --yes")?;
@@ -103,30 +112,30 @@ fn scenario(east: &Harness, west: &Harness) -> Outcome {
     reaches(east, REMOTE, west)
 }
 
-fn install_datacenter(fixture: &Fixture) -> Outcome {
+fn install_operator(fixture: &Fixture) -> Outcome {
     install::custom_resources(fixture)?;
     install::chart_with(fixture, &["--set", "gateways.enabled=true"])?;
-    fixture.harness.apply(&manifests::namespace(TRANSPARENT))?;
+    fixture.harness.apply(&manifests::namespace(TRANSPARENT))
+}
+
+pub(crate) fn datacenter() -> Value {
     let mut datacenter = manifests::datacenter();
     datacenter["spec"]["profile"] = "Kubernetes".into();
     datacenter["spec"]["acl"] = json!({"defaultIntention": "deny"});
     datacenter["spec"]["gateways"] = json!({"mesh": {}});
-    fixture.harness.apply(&datacenter)
+    datacenter
 }
 
-fn deploy(cluster: &Harness, peer: &str) -> Outcome {
+pub(crate) fn deploy(cluster: &Harness, upstream: &str) -> Outcome {
     has_condition(cluster, &format!("consuldatacenter/{DATACENTER}"), "Ready", "True")?;
-    let upstream = format!("api.svc.{peer}.peer:9001");
-    let annotations = &[("consul.hashicorp.com/connect-service-upstreams", upstream.as_str())];
+    let annotations = &[("consul.hashicorp.com/connect-service-upstreams", upstream)];
     let workloads = [Workload { annotations, ..Workload::transparent("web", API) }, Workload::transparent("api", API)];
     cluster
         .apply(&manifests::list(workloads.into_iter().flat_map(|it| [it.account(), it.service(), it.deployment(1)])))?;
-    let exported = json!({"services": [{"name": "api", "namespace": TRANSPARENT, "consumers": [{"peer": peer}]}]});
-    cluster.apply_config([config("ExportedServices", SYSTEM, "default", exported)])?;
     cluster.wait_for_rollouts(TRANSPARENT, &["deployment/web", "deployment/api"])
 }
 
-fn require_shared_address(east: &Harness, west: &Harness) -> Outcome {
+pub(crate) fn require_shared_address(east: &Harness, west: &Harness) -> Outcome {
     let ours = east.pod(TRANSPARENT, "api")?.address;
     let theirs = west.kubectl(&["get", "pods", "-A", "-o=jsonpath={.items[*].status.podIP}"])?;
     if theirs.split(' ').any(|address| address == ours) { Ok(()) } else { Err(format!("{ours} is none of {theirs}")) }
@@ -162,18 +171,18 @@ fn resolver_fails_over_and_back(east: &Harness, west: &Harness) -> Outcome {
     reaches(west, &local(west).replace("api", "remote"), east)
 }
 
-fn allow(cluster: &Harness, sources: &[(&str, &str)]) -> Outcome {
+pub(crate) fn allow(cluster: &Harness, sources: &[(&str, &str)]) -> Outcome {
     let sources: Value =
         sources.iter().map(|(name, peer)| json!({"name": name, "peer": peer, "action": "allow"})).collect();
     let spec = json!({"destination": {"name": "api"}, "sources": sources});
     cluster.apply_config([config("ServiceIntentions", TRANSPARENT, "api", spec)])
 }
 
-fn local(cluster: &Harness) -> String {
+pub(crate) fn local(cluster: &Harness) -> String {
     format!("http://api.{TRANSPARENT}.svc.{}/", cluster.domain)
 }
 
-fn reaches(caller: &Harness, url: &str, server: &Harness) -> Outcome {
+pub(crate) fn reaches(caller: &Harness, url: &str, server: &Harness) -> Outcome {
     let web = caller.process_of(TRANSPARENT, "web")?;
     caller.eventually(&format!("a response from {url}"), seconds(60), || {
         let body = caller.get(&web, url, &[])?;
@@ -181,12 +190,12 @@ fn reaches(caller: &Harness, url: &str, server: &Harness) -> Outcome {
     })
 }
 
-fn fails(caller: &Harness, url: &str) -> Outcome {
+pub(crate) fn fails(caller: &Harness, url: &str) -> Outcome {
     let web = caller.process_of(TRANSPARENT, "web")?;
     caller.eventually(&format!("{url} to fail"), seconds(60), || caller.get(&web, url, &[]).map_or(Ok(()), Err))
 }
 
-fn has_condition(cluster: &Harness, resource: &str, name: &str, text: &str) -> Outcome {
+pub(crate) fn has_condition(cluster: &Harness, resource: &str, name: &str, text: &str) -> Outcome {
     let path = format!("-o=jsonpath={{.status.conditions[?(@.type=='{name}')]}}");
     cluster.eventually(&format!("{text:?} in {name} of {resource}"), seconds(150), || {
         let condition = cluster.kubectl(&["get", "-n", SYSTEM, resource, &path])?;

@@ -464,6 +464,11 @@ spec:
                         nullable: true
                         pattern: ^([-.a-zA-Z0-9]+|\[[:a-fA-F0-9]+\])(:[0-9]+)?$
                         type: string
+                      federation:
+                        description: |-
+                          The other datacenters of the federation reach the servers and all mesh services only through this gateway.
+                          Changing it restarts the servers one by one.
+                        type: boolean
                       parameters:
                         description: The gateway's pods and Service, with the fields of a GatewayParameters.
                         properties:
@@ -1887,6 +1892,11 @@ spec:
             self.spec.federation.secondaries.all(it, it.datacenter != self.spec.datacenter))
         - message: "a primary signs for its secondaries with the key of its CA: use spec.tls.caSecretName, not issuerRef"
           rule: "!has(self.spec.federation.secondaries) || !has(self.spec.tls.issuerRef)"
+        - message: "spec.gateways.mesh.federation replaces the servers' load balancers: remove spec.federation.advertise"
+          rule: >-
+            self.spec.federation.advertise != 'LoadBalancer' || !has(self.spec.gateways) ||
+            !has(self.spec.gateways.mesh) || !has(self.spec.gateways.mesh.federation) ||
+            !self.spec.gateways.mesh.federation
         - message: "metadata.name must have at most 40 characters: pod names and DNS records are derived from it"
           rule: self.metadata.name.size() <= 40
         - message: "metadata.name must be lowercase letters, digits and dashes, and begin with a letter: it becomes a DNS label"

@@ -70,6 +70,11 @@ pub struct MeshGateway {
     #[schemars(length(max = 259), regex(pattern = r"^([-.a-zA-Z0-9]+|\[[:a-fA-F0-9]+\])(:[0-9]+)?$"))]
     pub address: Option<String>,
 
+    /// The other datacenters of the federation reach the servers and all mesh services only through this gateway.
+    /// Changing it restarts the servers one by one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub federation: bool,
+
     /// The gateway's pods and Service, with the fields of a GatewayParameters.
     #[serde(default, skip_serializing_if = "GatewayParametersSpec::is_default")]
     #[schemars(schema_with = "parameters")]

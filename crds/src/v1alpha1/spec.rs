@@ -66,6 +66,10 @@ pub const DEFAULT_DATACENTER: &str = "dc1";
     validation = Rule::new("!has(self.spec.federation.secondaries) || !has(self.spec.tls.issuerRef)").message(
         "a primary signs for its secondaries with the key of its CA: use spec.tls.caSecretName, not issuerRef"
     ),
+    validation = Rule::new(
+        "self.spec.federation.advertise != 'LoadBalancer' || !has(self.spec.gateways) || !has(self.spec.gateways.mesh) \
+         || !has(self.spec.gateways.mesh.federation) || !self.spec.gateways.mesh.federation"
+    ).message("spec.gateways.mesh.federation replaces the servers' load balancers: remove spec.federation.advertise"),
     validation = Rule::new("self.metadata.name.size() <= 40").message(
         "metadata.name must have at most 40 characters: pod names and DNS records are derived from it"
     ),

@@ -20,7 +20,7 @@ mod chains;
 pub(crate) mod classic;
 mod deploy;
 mod inputs;
-mod mesh;
+pub(crate) mod mesh;
 pub(crate) mod objects;
 mod placement;
 mod publisher;

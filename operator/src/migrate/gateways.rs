@@ -68,8 +68,7 @@ pub(super) fn review_workload(kind: &str, finding: &mut Finding) {
         }
         "api" => finding.note(Outcome::Works, format!("is replaced by the operator's gateway, which {ENABLE}")),
         "mesh" => {
-            let message =
-                format!("runs consul-k8s' mesh gateway; for peering, but not federation, {}", how_to_run("mesh"));
+            let message = format!("runs consul-k8s' mesh gateway; {}", how_to_run("mesh"));
             finding.note(Outcome::Warning, message);
         }
         _ => finding.note(Outcome::Unsupported, "the operator runs no gateway of this kind"),

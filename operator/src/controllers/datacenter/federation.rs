@@ -24,6 +24,7 @@ mod state;
 
 pub(super) use self::gossip_key::{lost_gossip_key, rotated_gossip_key};
 pub(super) use self::primary::{gossip_blocker, lagging_secondaries};
+pub(crate) use self::secondary::read_replication_token;
 pub(super) use self::secondary::{is_joining, replication_token};
 pub(super) use self::state::State;
 use super::conditions::Condition;
@@ -53,6 +54,7 @@ pub(super) async fn prepare(
     let mut problems = Vec::new();
     let mut state = state.unwrap_or_default();
     problems.extend(load_balancers::find(pass, &mut state.addresses).await?);
+    problems.extend(load_balancers::find_gateway(pass, &mut state.gateway).await?);
     if let Some(primary) = &spec.primary {
         let unusable = secondary::adopt_credentials(pass, primary, &mut state).err();
         let Some(credentials) = &state.credentials else {

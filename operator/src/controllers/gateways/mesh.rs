@@ -23,7 +23,8 @@ pub(super) async fn configure(client: &Client, workload: &mut Workload, gateway:
     Ok(())
 }
 
-fn address(gateway: &MeshGateway, service: Service) -> Result<Address, &'static str> {
+/// Where other clusters dial the gateway.
+pub(crate) fn address(gateway: &MeshGateway, service: Service) -> Result<Address, &'static str> {
     if let Some(written) = &gateway.address {
         let address = split_address(written).or_else(|| split_address(&format!("{written}:{PORT}")));
         return address.ok_or("spec.gateways.mesh.address is neither HOST nor HOST:PORT");

@@ -24,6 +24,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::controllers::ReconcileError;
+use crate::controllers::datacenter::read_replication_token;
 use crate::controllers::policy::gateways::declared;
 use crate::controllers::policy::pass::{Job, Pass, Progress};
 use crate::controllers::policy::resource::{Desired, Problem, Resource};
@@ -118,6 +119,9 @@ impl Acls {
         let tokens: Vec<AclEntry> = servers.get("/v1/acl/tokens", &[]).await?;
         let (mut outcomes, existing) = policies::sync(pass, &policies).await?;
         if snapshot.manages(datacenter, Kind::AclPolicy) {
+            // A secondary's own token is local, and policies and roles are written in the primary.
+            let global = read_replication_token(&reporter.client, datacenter).await?.map(|it| servers.with_token(&it));
+            let pass = &Pass { servers: global.as_ref().unwrap_or(servers), ..*pass };
             let of_gateways = gateways::sync(pass, declared.as_ref(), &policies).await?;
             grants::sync(pass, &mut outcomes, &existing, &of_gateways, &tokens).await?;
         }

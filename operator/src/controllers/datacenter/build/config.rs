@@ -102,6 +102,9 @@ pub(super) fn settings(datacenter: &ConsulDatacenter) -> Value {
         settings["ports"]["grpc_tls"] = json!(PEERING_PORT);
         settings["peering"] = json!({ "through_mesh_gateways": true });
     }
+    if spec.gateways.mesh.as_ref().is_some_and(|gateway| gateway.federation) {
+        settings["federation"] = json!({ "through_mesh_gateways": true });
+    }
     super::wan::close_until_restored(datacenter, &mut settings);
     settings
 }

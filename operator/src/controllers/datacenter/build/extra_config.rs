@@ -19,7 +19,7 @@ const RESERVED: &str = "\
 /// The same, only for a datacenter that uses `spec.federation`.
 const RESERVED_IF_FEDERATED: &str = "\
     primary_datacenter acl_datacenter retry_join_wan start_join_wan retry_interval_wan advertise_addr_wan \
-    acl.tokens.replication acl_replication_token";
+    acl.tokens.replication acl_replication_token federation";
 
 /// The keys with which a user gives the servers an agent token.
 const AGENT_TOKEN: &str = "acl.tokens.agent acl_agent_token acl.tokens.default acl_token";

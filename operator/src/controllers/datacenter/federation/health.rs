@@ -79,7 +79,7 @@ impl Report {
         let probes: Vec<_> = listed(datacenter).filter_map(|name| self.probes.get_key_value(name)).collect();
         if let Some((name, Err(why))) = probes.iter().find(|(_, probe)| probe.is_err()) {
             let fix = "check that it runs and awaits no restore, that both have the same gossip key and the primary's \
-                       CA, and that the servers reach each other on ports 8300 and 8302";
+                       CA, and that the servers reach each other on ports 8300 and 8302, or through their mesh gateways";
             return Condition::new(FEDERATED, false, "Unreachable", format!("{name} does not respond ({why}): {fix}"));
         }
         if let Some((name, _)) = probes.iter().find(|(_, probe)| probe.as_ref().ok() != self.own.as_ref()) {

@@ -1,4 +1,5 @@
-//! The addresses of the servers' load balancers. Gossip advertises only IP addresses, so host names are resolved.
+//! The addresses of the load balancers: the mesh gateway's, or each server's. Gossip advertises only IP addresses, so
+//! the servers' host names are resolved.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,6 +10,8 @@ use lictor_runtime::Resolver;
 
 use super::Problem;
 use crate::controllers::datacenter::Pass;
+use crate::controllers::gateways::mesh;
+use crate::controllers::policy::gateways::may_run;
 use crate::k8s::error::ApiError;
 
 /// Updates `addresses` by ordinal. A server keeps its last one while a Service is recreated or a lookup fails.
@@ -29,6 +32,26 @@ pub(super) async fn find(pass: &Pass<'_>, addresses: &mut BTreeMap<i32, IpAddr>)
         let hint = "its load balancer must support TCP and UDP on one port; see the Service's Events";
         ("LoadBalancerPending", format!("{}: {hint}", pending.join(", ")))
     }))
+}
+
+/// Updates `address`, which likewise stays while the Service has none.
+pub(super) async fn find_gateway(pass: &Pass<'_>, address: &mut Option<String>) -> Result<Option<Problem>, ApiError> {
+    let Some(gateway) = pass.datacenter.spec.gateways.mesh.as_ref().filter(|gateway| gateway.federation) else {
+        *address = None;
+        return Ok(None);
+    };
+    if !may_run(pass.datacenter) {
+        return Ok(Some(("NoGateway", "spec.gateways.mesh needs the chart value gateways.enabled".to_owned())));
+    }
+    let name = pass.names.mesh_gateway();
+    let service = pass.api::<Service>().get_opt(&name).await.map_err(ApiError::of("read Service", &name))?;
+    match mesh::address(gateway, service.unwrap_or_default()) {
+        Ok((host, port)) => *address = Some(lictor_peering::names::address(&host, port)),
+        // A secondary gets its gateway after it has joined, and this would hide why it cannot.
+        Err(_) if super::is_joining(pass) => {}
+        Err(why) => return Ok(Some(("LoadBalancerPending", format!("{name}: {why}")))),
+    }
+    Ok(None)
 }
 
 async fn candidates(ingress: &[LoadBalancerIngress]) -> Result<Vec<IpAddr>, String> {

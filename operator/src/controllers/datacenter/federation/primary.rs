@@ -217,14 +217,18 @@ fn renew(pass: &Pass<'_>, datacenter: &str, signer: &ServerCa, issued: &mut Issu
 
 /// The DNS name serves secondaries in this cluster, and the addresses those in others.
 fn join_addresses(pass: &Pass<'_>, state: &State) -> Vec<String> {
-    let addresses: Vec<IpAddr> = match pass.datacenter.spec.federation.advertise {
+    let spec = &pass.datacenter.spec;
+    let addresses: Vec<IpAddr> = match spec.federation.advertise {
+        // In another cluster, a pod's address may be a stranger's.
+        _ if spec.gateways.mesh.as_ref().is_some_and(|gateway| gateway.federation) => Vec::new(),
         Advertise::LoadBalancer => state.addresses.values().copied().collect(),
         Advertise::PodIp => {
             pass.observed.pods.iter().filter_map(|pod| pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()).collect()
         }
     };
     let addresses = addresses.into_iter().map(|address| SocketAddr::new(address, WAN_PORT).to_string());
-    std::iter::once(format!("{}:{WAN_PORT}", pass.names.server_host())).chain(addresses).collect()
+    let gateway = state.gateway.iter().map(|address| format!("{}@{address}", spec.datacenter));
+    std::iter::once(format!("{}:{WAN_PORT}", pass.names.server_host())).chain(addresses).chain(gateway).collect()
 }
 
 async fn write_secret(pass: &Pass<'_>, namespace: &str, credentials: &Credentials) -> Result<(), Problem> {

@@ -4,9 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use http::Method;
+use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
+use kube::{Api, Client};
 use lictor_client::encode_path;
-use lictor_crds::v1alpha1::Primary;
+use lictor_crds::v1alpha1::{ConsulDatacenter, Primary};
 use lictor_identity::{CaError, certificate_facts};
 use serde_json::{Value, json};
 
@@ -20,6 +22,7 @@ use crate::controllers::datacenter::keys::string;
 use crate::controllers::datacenter::server_ca::{CaState, normalized};
 use crate::controllers::datacenter::{Pass, ca_rotation, confirmation};
 use crate::k8s::digest::digest;
+use crate::k8s::names::Names;
 use crate::k8s::time::whole_second;
 use crate::servers::{ServerError, Servers};
 
@@ -42,6 +45,20 @@ pub(super) fn fingerprint(pem: &str) -> String {
 /// The stored replication token, if this datacenter is a secondary.
 pub(in crate::controllers::datacenter) fn replication_token(pass: &Pass<'_>) -> Option<String> {
     Some(stored_state(pass)?.credentials?.replication_token)
+}
+
+/// The same for another controller.
+pub(crate) async fn read_replication_token(
+    client: &Client,
+    datacenter: &ConsulDatacenter,
+) -> kube::Result<Option<String>> {
+    if datacenter.spec.federation.primary.is_none() {
+        return Ok(None);
+    }
+    let names = Names::new(datacenter);
+    let secret = Api::<Secret>::namespaced(client.clone(), &names.namespace).get_opt(&names.wan_state()).await?;
+    let data = secret.and_then(|it| it.data).into_iter().flatten().map(|(key, value)| (key, value.0)).collect();
+    Ok(State::read(&data).ok().and_then(|state| state.credentials).map(|it| it.replication_token))
 }
 
 /// Whether this datacenter is a secondary in which the operator's token is not valid yet.

@@ -20,6 +20,9 @@ const STATE: &str = "state.json";
 pub(in crate::controllers::datacenter) struct State {
     /// The address of each server's load balancer, by ordinal.
     pub(super) addresses: BTreeMap<i32, IpAddr>,
+    /// The address of the mesh gateway, if the servers are behind it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) gateway: Option<String>,
     /// In a primary, the key that encrypts gossip now.
     pub(super) gossip_key: Option<String>,
     /// In a primary, the token with which the servers of all datacenters read remote upstreams for their pods.
