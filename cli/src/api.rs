@@ -87,6 +87,14 @@ impl Api {
         Ok(Self { client, stale: flags.stale })
     }
 
+    /// The API of a second cluster. The variables are for the first, whose token it must not get.
+    pub(crate) fn other(address: &str, token_file: Option<PathBuf>, ca_file: Option<PathBuf>) -> Result<Self, Failure> {
+        let flags = ApiFlags { http_addr: Some(address.to_owned()), token_file, ca_file, ..ApiFlags::default() };
+        Client::new(flags.settings(&|_| None)?)
+            .map(Self::of)
+            .map_err(Failure::because(format!("Error connecting to {address}")))
+    }
+
     /// Wraps an existing client.
     pub(crate) fn of(client: Client) -> Self {
         Self { client, stale: false }

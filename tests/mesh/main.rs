@@ -8,6 +8,7 @@ mod federation;
 mod gateway;
 mod gateways;
 mod machines;
+mod migration;
 mod peering;
 mod sockets;
 mod traffic;

@@ -1,4 +1,9 @@
-//! `lictor migrate check`: reports what Lictor would do with manifests that were written for consul-k8s.
+//! `lictor migrate`: the move from Consul and consul-k8s.
+
+mod peer;
+mod plan;
+mod resource;
+mod side;
 
 use std::path::PathBuf;
 
@@ -15,6 +20,10 @@ pub(crate) enum MigrateCommand {
     ///
     /// Changes nothing. Exits with 2 if an object is refused or unsupported.
     Check(CheckFlags),
+    /// Peer with a running Consul, so that services can move one at a time
+    ///
+    /// Prints its plan, and changes nothing without -yes. Exits with 2 if you must do something first.
+    Peer(Box<peer::PeerFlags>),
 }
 
 /// Flags of `lictor migrate check`.
@@ -38,7 +47,14 @@ enum Format {
     Json,
 }
 
-pub(super) fn run(MigrateCommand::Check(flags): MigrateCommand) -> Result<Output, Failure> {
+pub(super) fn run(command: MigrateCommand) -> Result<Output, Failure> {
+    match command {
+        MigrateCommand::Check(flags) => check(flags),
+        MigrateCommand::Peer(flags) => run_here(peer::run(*flags)),
+    }
+}
+
+fn check(flags: CheckFlags) -> Result<Output, Failure> {
     run_here(async move {
         let manifests = match flags.filename.is_empty() {
             true => migrate::read_cluster().await,

@@ -117,7 +117,7 @@ pub(crate) enum Command {
     Maint(maint::MaintFlags),
     /// List the members of the cluster
     Members(members::MembersFlags),
-    /// Prepare a migration from consul-k8s
+    /// Migrate from Consul or consul-k8s
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
     /// Stream logs from an agent

@@ -123,6 +123,7 @@ pub struct Client {
     datacenter: Option<String>,
     /// See [`Client::may_have_hidden_results`].
     may_have_hidden: Arc<AtomicBool>,
+    was_filtered: Arc<AtomicBool>,
 }
 
 impl Client {
@@ -162,7 +163,17 @@ impl Client {
             .build(connector);
         let ClientSettings { address, token, datacenter, basic_auth, .. } = settings;
         let basic_auth = basic_auth.map(|text| format!("Basic {}", STANDARD.encode(text)));
-        Self { pool, streams, base, address, token, basic_auth, datacenter, may_have_hidden: Arc::default() }
+        Self {
+            pool,
+            streams,
+            base,
+            address,
+            token,
+            basic_auth,
+            datacenter,
+            may_have_hidden: Arc::default(),
+            was_filtered: Arc::default(),
+        }
     }
 
     /// A client that queries another datacenter through the same agent.
@@ -188,6 +199,12 @@ impl Client {
     /// Agents do not report to such callers that they filtered a result.
     pub fn may_have_hidden_results(&self) -> bool {
         self.may_have_hidden.load(Ordering::Relaxed)
+    }
+
+    /// Whether the last response reported that ACLs have removed results.
+    #[doc(hidden)]
+    pub fn was_filtered(&self) -> bool {
+        self.was_filtered.load(Ordering::Relaxed)
     }
 
     /// Sends a GET and decodes the JSON response.
@@ -349,6 +366,8 @@ impl Client {
                     && matches!(bytes.trim_ascii(), b"" | b"[]" | b"{}" | b"null")
                     && head.headers.get("x-consul-default-acl-policy").is_some_and(|policy| policy == "deny");
                 self.may_have_hidden.store(may_have_hidden, Ordering::Relaxed);
+                self.was_filtered
+                    .store(head.headers.contains_key("x-consul-results-filtered-by-acls"), Ordering::Relaxed);
                 Ok((head.status, bytes, ResponseMeta { index: index.unwrap_or_default() }))
             };
             tokio::time::timeout(REQUEST_LIMIT, exchange)

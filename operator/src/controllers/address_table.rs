@@ -134,7 +134,7 @@ impl Publishers {
         self.needed_in.send_replace(Some(watched.names().namespace.clone()));
         // Cannot fail: `self` owns the sender.
         let ranges = self.header.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        self.caches.slices.synced().await;
+        tokio::join!(self.caches.slices.synced(), self.caches.consul_pods.synced());
 
         let is_current = || {
             let has_same_settings = |it: Arc<ConsulDatacenter>| {

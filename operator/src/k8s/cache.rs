@@ -32,6 +32,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::k8s::assignment::is_in_scope;
+use crate::k8s::labels::CONSUL_STATUS;
 use crate::k8s::names::INJECTED_LABEL;
 
 pub(crate) use definitions::Definition;
@@ -58,6 +59,8 @@ pub(crate) struct Caches {
     pub definitions: Cache<Definition>,
     /// Pods that passed the injector and have not terminated. Filled on the leader only.
     pub pods: Cache<CachedPod>,
+    /// The UIDs of the pods that have a sidecar of consul-k8s. Filled on the leader only.
+    pub consul_pods: Cache<String>,
     /// Filled on the leader only, while the address table, catalog sync or gateways need it.
     pub slices: OnDemand<slices::CachedSlice>,
     /// For each datacenter, the Services that have a scope in its route table. Filled by that table's publisher.
@@ -111,10 +114,14 @@ impl Caches {
         );
     }
 
-    /// Fills the pod cache. Runs on the leader and never returns.
+    /// Fills the pod caches. Runs on the leader and never returns.
     pub(crate) async fn watch_pods(&self, client: Client) {
         let config = watcher::Config::default().labels(INJECTED_LABEL).fields(NOT_ENDED);
-        self.pods.follow(Api::<Pod>::all(client), config, |it| Some(it.into())).await;
+        let of_consul = config.clone().labels(&format!("{CONSUL_STATUS}=injected,{INJECTED_LABEL}!=true"));
+        tokio::join!(
+            self.pods.follow(Api::<Pod>::all(client.clone()), config, |it| Some(it.into())),
+            self.consul_pods.follow(Api::<Pod>::all(client), of_consul, ResourceExt::uid),
+        );
     }
 
     /// Fills the EndpointSlice cache on demand. Runs on the leader and never returns.

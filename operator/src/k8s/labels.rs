@@ -1,5 +1,7 @@
 //! The labels, annotations and ports that one part of the operator writes and another reads, and the syntax of their values.
 
+/// Label and annotation that make consul-k8s' injector skip a pod.
+pub(crate) const CONSUL_STATUS: &str = "consul.hashicorp.com/connect-inject-status";
 /// Name of the sidecar's container.
 pub const SIDECAR: &str = "lictor-sidecar";
 /// The label of cert-manager's HTTP-01 solver. With a sidecar, intentions would deny its challenge.

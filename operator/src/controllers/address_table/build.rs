@@ -41,6 +41,8 @@ struct Backed<'a> {
     /// The mesh service that it is named like.
     mesh_name: String,
     slices: Vec<&'a CachedSlice>,
+    /// The pods of consul-k8s, if its resolver reaches them through a peering. They reject a direct call.
+    at_peer: Option<&'a BTreeSet<String>>,
 }
 
 impl Index {
@@ -68,7 +70,9 @@ impl Index {
 
     fn backed<'a>(&'a self, service: &'a CachedService) -> Backed<'a> {
         let slices = self.slices_of(&(service.namespace.clone(), service.name.clone()));
-        Backed { service, mesh_name: self.mesh_name(service), slices }
+        let mesh_name = self.mesh_name(service);
+        let is_peered = self.names.peered.contains(&mesh_name) && self.is_owned(service, &mesh_name);
+        Backed { service, mesh_name, slices, at_peer: is_peered.then_some(&self.consul_pods) }
     }
 
     fn mesh_name(&self, service: &CachedService) -> String {
@@ -133,9 +137,10 @@ impl Index {
     }
 
     /// The row of a Service that has no endpoint in the mesh.
-    fn unmeshed_row(&self, Backed { service, mesh_name, .. }: &Backed<'_>, ports: Vec<ServicePort>) -> Row {
-        let (has_selector, has_endpoints) =
-            (!service.selector.is_empty(), ports.iter().any(|it| !it.groups.is_empty()));
+    fn unmeshed_row(&self, Backed { service, mesh_name, at_peer, .. }: &Backed<'_>, ports: Vec<ServicePort>) -> Row {
+        let has_selector = !service.selector.is_empty();
+        // A deleted pod of consul-k8s stays in its slice for a moment, and must not hide the peer.
+        let has_endpoints = ports.iter().flat_map(|it| &it.groups).any(|it| at_peer.is_none() || !it.ready.is_empty());
         // While a Service with several ports has no pods, nothing says which of them is the main port.
         let selects_nothing = !has_selector || (!has_endpoints && ports.len() == 1);
         let is_mesh_name = !service.is_ignored && self.is_owned(service, mesh_name);
@@ -251,7 +256,10 @@ impl Index {
 
 impl Backed<'_> {
     fn endpoints(&self) -> impl Iterator<Item = (&CachedSlice, &CachedEndpoint)> {
-        self.slices.iter().copied().flat_map(endpoints)
+        let is_at_peer = |endpoint: &CachedEndpoint| {
+            self.at_peer.zip(endpoint.pod_uid.as_ref()).is_some_and(|(pods, uid)| pods.contains(uid))
+        };
+        self.slices.iter().copied().flat_map(endpoints).filter(move |(_, endpoint)| !is_at_peer(endpoint))
     }
 }
 

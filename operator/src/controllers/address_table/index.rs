@@ -31,6 +31,8 @@ pub(super) struct Index {
     pub non_members: BTreeSet<String>,
     /// The Services that have a scope in the route table.
     pub routed: BTreeSet<Key>,
+    /// The UIDs of the pods in the mesh of consul-k8s.
+    pub consul_pods: BTreeSet<String>,
     pub pods_by_uid: BTreeMap<Box<str>, Arc<CachedPod>>,
     /// By the name of each of their mesh services.
     pub pods_by_name: MultiMap<String, Arc<CachedPod>>,
@@ -66,6 +68,7 @@ impl Index {
             names: MeshNames::default(),
             non_members: BTreeSet::new(),
             routed: BTreeSet::new(),
+            consul_pods: BTreeSet::new(),
             pods_by_uid: BTreeMap::new(),
             pods_by_name: MultiMap::default(),
             pods_by_address: MultiMap::default(),
@@ -100,6 +103,16 @@ impl Index {
     pub(super) fn set_routed(&mut self, routed: BTreeSet<Key>) {
         self.stale_services.extend(self.routed.symmetric_difference(&routed).cloned());
         self.routed = routed;
+    }
+
+    pub(super) fn set_consul_pod(&mut self, uid: &str, exists: bool) {
+        if exists {
+            self.consul_pods.insert(uid.to_owned());
+        } else {
+            self.consul_pods.remove(uid);
+        }
+        let services = Vec::from_iter(self.slices_with(self.slices_by_uid.get(uid)).map(service_key));
+        self.stale_services.extend(services);
     }
 
     pub(super) fn insert_pod(&mut self, pod: &Arc<CachedPod>) {

@@ -14,6 +14,8 @@ pub(super) struct MeshNames {
     pub claims: BTreeMap<String, String>,
     /// The namespace of the resource that has written each resolver.
     pub resolvers: BTreeMap<String, String>,
+    /// The names whose resolver fails over to a peer.
+    pub peered: BTreeSet<String>,
     /// The names, in lower case, that have mesh instances outside Kubernetes.
     pub external: BTreeSet<String>,
 }
@@ -33,6 +35,7 @@ impl MeshNames {
     /// The names about which `other` says something else.
     pub(super) fn differences<'a>(&'a self, other: &'a Self) -> BTreeSet<&'a str> {
         let mut names: BTreeSet<_> = self.external.symmetric_difference(&other.external).map(String::as_str).collect();
+        names.extend(self.peered.symmetric_difference(&other.peered).map(String::as_str));
         for (ours, theirs) in [(&self.claims, &other.claims), (&self.resolvers, &other.resolvers)] {
             if ours != theirs {
                 let all = ours.keys().chain(theirs.keys());

@@ -43,6 +43,7 @@ struct Sources {
     namespaces: Updates<CachedNamespace>,
     services: Updates<CachedService>,
     pods: Updates<CachedPod>,
+    consul_pods: Updates<String>,
     slices: Updates<CachedSlice>,
     routed_services: Updates<BTreeSet<Key>>,
 }
@@ -116,6 +117,10 @@ impl Publisher<'_> {
             update.old.filter(is_ours).iter().for_each(|pod| index.remove_pod(pod));
             update.new.filter(is_ours).iter().for_each(|pod| index.insert_pod(pod));
         }
+        for update in sources.consul_pods.take().into_values() {
+            update.old.iter().for_each(|uid| index.set_consul_pod(uid, false));
+            update.new.iter().for_each(|uid| index.set_consul_pod(uid, true));
+        }
         let routed = key.as_ref().and_then(|key| sources.routed_services.take().remove(key)?.new);
         routed.into_iter().for_each(|services| index.set_routed((*services).clone()));
         sources.services.take().into_iter().for_each(|(key, update)| index.set_service(key, update.new));
@@ -124,11 +129,12 @@ impl Publisher<'_> {
 }
 
 impl Sources {
-    fn of(Caches { namespaces, services, pods, slices, routed_services, .. }: &Caches) -> Self {
+    fn of(Caches { namespaces, services, pods, consul_pods, slices, routed_services, .. }: &Caches) -> Self {
         Self {
             namespaces: namespaces.updates(),
             services: services.updates(),
             pods: pods.updates(),
+            consul_pods: consul_pods.updates(),
             slices: slices.updates(),
             routed_services: routed_services.updates(),
         }
@@ -139,6 +145,7 @@ impl Sources {
             () = self.namespaces.pending() => {}
             () = self.services.pending() => {}
             () = self.pods.pending() => {}
+            () = self.consul_pods.pending() => {}
             () = self.slices.pending() => {}
             () = self.routed_services.pending() => {}
         }

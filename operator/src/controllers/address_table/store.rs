@@ -45,6 +45,8 @@ pub(super) struct Stored<'a> {
 struct Resolver {
     name: String,
     meta: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    failover: serde_json::Value,
 }
 
 #[derive(Deserialize)]
@@ -110,9 +112,16 @@ impl<'a> Stored<'a> {
     /// Reads the claims, and the resolvers that resources have written.
     pub(super) async fn names(&self, external: BTreeSet<String>) -> Result<MeshNames, ServerError> {
         let all: Vec<Resolver> = self.servers.get("/v1/config/service-resolver", &[]).await?;
+        let is_peered = |it: &&Resolver| it.failover["*"]["Targets"][0]["Peer"].is_string();
+        let peered = all.iter().filter(is_peered).map(|it| it.name.clone()).collect();
         let owned = |it: Resolver| Some((it.name, it.meta?.get(OWNER_META)?.split_once('/')?.0.to_owned()));
         let claims = claims(self.servers).await?.into_iter().map(|claim| (claim.service, claim.namespace));
-        Ok(MeshNames { claims: claims.collect(), resolvers: all.into_iter().filter_map(owned).collect(), external })
+        Ok(MeshNames {
+            claims: claims.collect(),
+            resolvers: all.into_iter().filter_map(owned).collect(),
+            peered,
+            external,
+        })
     }
 
     /// Reads the names that have mesh instances outside Kubernetes. A proxy counts by its default name.

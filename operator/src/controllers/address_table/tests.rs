@@ -95,6 +95,7 @@ impl Cluster {
         let mut index = Index::new(self.naming, &ranges());
         index.set_names(self.names.clone());
         index.set_member("apps", self.is_member);
+        index.set_consul_pod("99", true);
         index.set_service(("apps".into(), "web".into()), Some(Arc::new(web_service(&spec))));
         for (at, slice) in slices.iter().enumerate() {
             let slice = slices::trim(&serde_json::from_value(slice.clone()).unwrap()).map(Arc::new);
@@ -147,6 +148,20 @@ fn endpoints_are_grouped_by_mesh_service_and_readiness() {
     let service = "service plain:8080 [10.1.0.4] [] web@20000:8080 [10.1.0.1] [10.1.0.2] web@20002:8080 [10.1.0.3] []";
     let expected = ["pod 10.1.0.1", "pod 10.1.0.2", "pod 10.1.0.3", "plain 10.1.0.4", service];
     assert_eq!(shown(json!({}), &slices, &pods, true), expected);
+}
+
+#[test]
+fn pods_of_consul_k8s_are_reached_through_the_peering_of_their_resolver() {
+    let mut cluster = Cluster::new();
+    let row = |cluster: &Cluster, endpoints: &[_]| {
+        cluster.service(json!({}), &[selected(8080, endpoints)], &[pod(1, &[("web", 8080)])])
+    };
+    assert_eq!(row(&cluster, &[(99, true)]), "service plain:8080 [10.1.0.99] []");
+    cluster.names.peered.insert("web".into());
+    assert_eq!(row(&cluster, &[(99, true), (98, false)]), "named web");
+    assert_eq!(row(&cluster, &[(99, true), (1, true)]), "service web@20000:8080 [10.1.0.1] []");
+    cluster.names.claims.insert("web".into(), "other".into());
+    assert_eq!(row(&cluster, &[(99, true)]), "service plain:8080 [10.1.0.99] []");
 }
 
 #[test]
@@ -354,6 +369,7 @@ async fn failed_write_is_not_repeated_before_the_table_is_read_from_the_next_ser
     caches.services.seed("apps", "web", None);
     caches.slices.seed("apps", "web", None);
     caches.pods.seed("apps", "web", None);
+    caches.consul_pods.list_nothing();
     api.hold("/apis/networking.k8s.io/v1/servicecidrs/a", json!({ "spec": { "cidrs": ["10.96.0.0/16"] } }));
     let calls = Arc::new(std::sync::Mutex::new(Vec::new()));
     let record = calls.clone();

@@ -19,11 +19,9 @@ use super::containers::{self, read_only_mount};
 use super::decide::Injection;
 use super::{multus, ports, probes};
 use crate::k8s::container::{identity_volume, variable};
-use crate::k8s::labels::{DERIVED_NAME, INJECTED_BY, READINESS, SIDECAR_HTTP_PORT, STATUS, WARNINGS};
+use crate::k8s::labels::{CONSUL_STATUS, DERIVED_NAME, INJECTED_BY, READINESS, SIDECAR_HTTP_PORT, STATUS, WARNINGS};
 use crate::k8s::names::{INJECTED_LABEL, Names};
 
-/// Label and annotation that make consul-k8s' injector skip a pod.
-const CONSUL_STATUS: &str = "consul.hashicorp.com/connect-inject-status";
 /// The volume that `connect-inject-mount-volume` mounts, and its path.
 const CONNECT_VOLUME: (&str, &str) = ("lictor-connect-inject", "/consul/connect-inject");
 /// Its files come from these annotations.

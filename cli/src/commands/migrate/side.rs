@@ -1,0 +1,91 @@
+//! One of the two meshes of a migration, through its HTTP API.
+
+use std::collections::BTreeMap;
+
+use lictor_client::{Client, ClientError, encode_id};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::plan::{Entries, KINDS, PEER, writable};
+use crate::input::text_field;
+use crate::output::Failure;
+
+pub(super) struct Side {
+    pub(super) name: &'static str,
+    pub(super) client: Client,
+    pub(super) entries: Entries,
+    indexes: BTreeMap<(&'static str, String), String>,
+    /// The mesh services that have an instance, each with its Kubernetes namespace if it has one.
+    pub(super) services: BTreeMap<String, String>,
+}
+
+impl Side {
+    pub(super) async fn read(name: &'static str, client: Client) -> Result<Self, Failure> {
+        let mut side =
+            Self { name, client, entries: Entries::new(), indexes: BTreeMap::new(), services: BTreeMap::new() };
+        if let Err(error @ ClientError::Status { .. }) = side.client.get_bytes("/v1/peerings", &[]).await {
+            let needs = "it needs Consul 1.16 or later or Lictor 0.4.0, peering.enabled, and a management token";
+            return Err(Failure::new(format!("Error listing the peerings of {name} ({needs}): {error}")));
+        }
+        for kind in KINDS {
+            for entry in side.get::<Option<Vec<Value>>>(&format!("/v1/config/{kind}"), &[]).await?.unwrap_or_default() {
+                let key = (kind, text_field(&entry, "Name").to_owned());
+                side.indexes.insert(key.clone(), entry["ModifyIndex"].to_string());
+                side.entries.insert(key, writable(entry));
+            }
+        }
+        for instance in side.instances(r#"ServiceKind == "connect-proxy" or ServiceConnect.Native == true"#).await? {
+            let destination = instance["ServiceProxy"]["DestinationServiceName"].as_str().filter(|it| !it.is_empty());
+            let service = destination.unwrap_or(text_field(&instance, "ServiceName"));
+            side.services.insert(service.to_owned(), text_field(&instance["ServiceMeta"], "k8s-namespace").to_owned());
+        }
+        Ok(side)
+    }
+
+    /// Fails for a partial result, which could lack a deny.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> Result<T, Failure> {
+        let failed = format!("Error reading {path} of {}", self.name);
+        let (result, _) = self.client.get_json(path, query).await.map_err(Failure::because(&failed))?;
+        if self.client.was_filtered() {
+            return Err(Failure::new(format!("{failed}: ACLs hide a part of it; use a management token")));
+        }
+        Ok(result)
+    }
+
+    pub(super) async fn instances(&self, filter: &str) -> Result<Vec<Value>, Failure> {
+        let mut instances = Vec::new();
+        let query = [("filter", filter)];
+        for name in self.get::<BTreeMap<String, Value>>("/v1/catalog/services", &query).await?.keys() {
+            instances
+                .extend(self.get::<Vec<Value>>(&format!("/v1/catalog/service/{}", encode_id(name)), &query).await?);
+        }
+        Ok(instances)
+    }
+
+    /// The migration's peering; null without one.
+    pub(super) async fn peering(&self) -> Result<Value, Failure> {
+        let peerings: Option<Vec<Value>> = self.get("/v1/peerings", &[]).await?;
+        Ok(peerings.into_iter().flatten().find(|it| it["Name"] == PEER).unwrap_or_default())
+    }
+
+    pub(super) async fn post(&self, path: &str, body: &Value) -> Result<Value, Failure> {
+        let failed = format!("Error at {path} of {}", self.name);
+        let response = self.client.post_json(path, &[], body).await.map_err(Failure::because(&failed))?;
+        serde_json::from_slice(&response).map_err(Failure::because(&failed))
+    }
+
+    /// Writes or deletes an entry, unless it has changed since it was read.
+    pub(super) async fn write(&self, key: &(&'static str, String), entry: Option<&Value>) -> Result<(), Failure> {
+        let (kind, name) = key;
+        let query = [("cas", self.indexes.get(key).map_or("0", String::as_str))];
+        let response = match entry {
+            Some(entry) => self.client.put_bytes("/v1/config", &query, entry.to_string().into()).await,
+            None => self.client.delete(&format!("/v1/config/{kind}/{}", encode_id(name)), &query).await,
+        };
+        let failed = format!("Error changing {kind} {name} in {}", self.name);
+        if response.map_err(Failure::because(&failed))?.starts_with(b"false") {
+            return Err(Failure::new(format!("{failed}: it has changed meanwhile")));
+        }
+        Ok(())
+    }
+}
