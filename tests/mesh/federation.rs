@@ -58,14 +58,14 @@ async fn datacenters_federate_and_call_through_gateways() {
     east.api.ok("DELETE /v1/config/service-resolver/api", Value::Null).await;
     west.api.until("/v1/config/service-resolver", |entries| entries[0].is_null()).await;
 
-    // consul#10132: the primary's gateway gets another address.
+    // consul#7339: the primary's gateway gets another address.
     east.kill_gateway();
     west.calls(REMOTE, "/", CLOSED).await;
     west.calls(LOCAL, "/", "west 200").await;
     east.start_gateway(9443).await;
     west.calls(REMOTE, "/", "east 200").await;
 
-    // The primary has no join address, and that of the secondary is stale.
+    // consul#12658: a server restarts. The primary has no join address, and that of the secondary is stale.
     for cluster in [&mut east, &mut west] {
         cluster.agent.kill();
         cluster.agent.start();

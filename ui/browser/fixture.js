@@ -17,6 +17,7 @@ export function fixture(agent, managementToken, currentPage) {
     return text ? JSON.parse(text) : undefined;
   };
   return {
+    request,
     /** @param {string} path */
     get: (path) => request("GET", path),
     /** @type {(path: string, body?: unknown) => Promise<any>} */

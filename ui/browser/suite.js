@@ -11,6 +11,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { chromium } from "playwright-core";
 import { aclTests } from "./acl.js";
 import { fixture } from "./fixture.js";
+import { peerTests } from "./peers.js";
 import { topologyTests } from "./topology.js";
 import { trafficTests } from "./traffic.js";
 import { triageTests } from "./triage.js";
@@ -186,6 +187,6 @@ test("a server's view and a node's are there, and a forgotten token shows nothin
   await page.getByText("Permission denied").first().waitFor();
 });
 
-for (const define of [aclTests, topologyTests, triageTests, trafficTests]) define(fixture(agent, token, () => page));
+for (const define of [aclTests, topologyTests, triageTests, trafficTests, peerTests]) define(fixture(agent, token, () => page));
 
 test("nothing that people wrote was run", () => assert.deepEqual(wrong, []));

@@ -12,6 +12,7 @@ import { Intentions } from "./views/intentions";
 import { KeyPage, NewKey } from "./views/key";
 import { Keys } from "./views/keys";
 import { NodePage, Nodes } from "./views/nodes";
+import { Peers } from "./views/peers";
 import { Servers } from "./views/servers";
 import { ServicePage } from "./views/service";
 import { Services } from "./views/services";
@@ -23,6 +24,7 @@ const SECTIONS: { to: View; label: string; views: View["name"][] }[] = [
   { to: { name: "keys", folder: "" }, label: "Key/Value", views: ["keys", "key", "new key"] },
   { to: { name: "intentions" }, label: "Intentions", views: ["intentions"] },
   { to: { name: "acls", kind: "tokens" }, label: "Access control", views: ["acls", "acl", "new acl"] },
+  { to: { name: "peers" }, label: "Peers", views: ["peers"] },
   { to: { name: "servers" }, label: "Servers", views: ["servers"] },
 ];
 
@@ -146,6 +148,8 @@ function Shown({ dc, view }: Place) {
       return <NewKey dc={dc} folder={view.folder} />;
     case "intentions":
       return <Intentions dc={dc} />;
+    case "peers":
+      return <Peers dc={dc} />;
     case "servers":
       return <Servers dc={dc} />;
   }

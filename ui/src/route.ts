@@ -17,6 +17,7 @@ export type View =
   | { name: "key"; key: string }
   | { name: "new key"; folder: string }
   | { name: "intentions" }
+  | { name: "peers" }
   | { name: "servers" };
 
 export interface Place {
@@ -79,6 +80,8 @@ function view(section: string, first: string, rest: string): View {
       return { name: "map" };
     case "intentions":
       return { name: "intentions" };
+    case "peers":
+      return { name: "peers" };
     case "servers":
     case "overview":
       return { name: "servers" };

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kube::ResourceExt;
 use kube::api::DynamicObject;
+use lictor_peering::mesh::target_peer;
 use lictor_types::intention::WILDCARD;
 use lictor_types::traffic::{HIDDEN_PEER, OTHER_PEERS, Reporter, Row, Workload};
 use serde_json::Value;
@@ -87,6 +88,9 @@ impl Inputs<'_> {
         match intention.map(|it| it.action.as_deref()) {
             _ if row.mtls_share == 0.0 => Err("plain-text calls have no identity to allow: add the caller to the mesh"),
             Some(Some("allow")) => Ok(false),
+            _ if target_peer(&source.service).is_some() => {
+                Err("a caller is at a peer; add its source, with `peer`, by hand")
+            }
             _ if source.service == HIDDEN_PEER => Err("the token cannot read some callers, so they are not covered"),
             _ if !is_service(source) => Err("the proxy had too many callers to name them all, so some are not covered"),
             Some(Some(_)) => Err("an intention denies these calls, and stays as it is"),
@@ -259,6 +263,7 @@ mod tests {
             ("shop_web", json!({"Reporter": "Source"}), none(), "only the caller reported"),
             ("", json!({"MTLSShare": 0.0}), json!([intention("*", "*", "allow")]), "plain-text"),
             (HIDDEN_PEER, json!({}), none(), "the token cannot read"),
+            ("web.west.peer", json!({}), none(), "at a peer"),
             (OTHER_PEERS, json!({}), none(), "too many callers"),
             ("shop_web", json!({"Denied": 10}), none(), "--include-denied"),
             ("shop_web", json!({}), json!([intention("*", "*", "deny")]), "an intention denies"),

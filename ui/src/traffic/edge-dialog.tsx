@@ -9,7 +9,7 @@ import { EdgeRow, Flags } from "./edge-row";
 import { age, bytes, latency, plural } from "./format";
 import { edgeId } from "./graph";
 import { type IntentionsEntry, remedy } from "./manifest";
-import { fullName, isService, summarize } from "./summary";
+import { fullName, isService, pageOf, summarize } from "./summary";
 
 /** A link between two namespaces can have hundreds of edges. */
 const LISTED_MAX = 12;
@@ -67,7 +67,7 @@ function Details({ dc, edge, now }: { dc: string; edge: Edge; now: number }) {
       {edge.Addresses && <Facts of={{ Addresses: edge.Addresses.join(", ") }} />}
       <p class="inline">
         {[...new Map([Source, Destination].filter(isService).map((it) => [it.Service, it])).values()].map((workload) => (
-          <Link key={workload.Service} dc={dc} to={{ name: "service", service: workload.Service }} class="button">
+          <Link key={workload.Service} dc={dc} to={pageOf(workload)} class="button">
             Open {fullName(workload)}
           </Link>
         ))}

@@ -7,7 +7,7 @@
  */
 
 import type { Edge, Workload } from "./api";
-import { fullName, isService, shortName, summarize, type Summary } from "./summary";
+import { fullName, isService, shortName, sourceOf, summarize, type Summary } from "./summary";
 
 /** With more services, namespaces start collapsed. */
 const EXPANDED_SERVICES_MAX = 24;
@@ -29,8 +29,8 @@ export interface Scope {
 export interface MapNode {
   id: string;
   label: string;
-  /** A collapsed namespace, a service, a gateway, or a placeholder for peers without a name. */
-  kind: "namespace" | "service" | "gateway" | "placeholder";
+  /** A collapsed namespace, a service, a gateway, a service of a peered cluster, or a placeholder for peers without a name. */
+  kind: "namespace" | "service" | "gateway" | "peer" | "placeholder";
   workload: Workload;
   /** The namespace whose frame surrounds the node; empty for none. */
   group: string;
@@ -128,6 +128,8 @@ function createNode(workload: Workload, side: string, scope: Scope, isCollapsed:
   if (!isService(workload)) return { ...node, id: `${side} ${Service}`, kind: "placeholder" };
   const isInFocus = isFocused(scope) && isFocus(scope, workload);
   if (isCollapsed && Namespace && !isInFocus) return { ...node, id: `namespace ${Namespace}`, kind: "namespace", label: Namespace };
+  const { Name, Peer } = sourceOf(workload);
+  if (Peer) return { ...node, id: `service ${Service}`, kind: "peer", label: `${Name} at ${Peer}`, isFocus: isInFocus };
   const kind = workload.Gateway ? "gateway" : "service";
   return { ...node, id: `service ${Service}`, kind, group: Namespace, isFocus: isInFocus && Boolean(scope.service || scope.search.trim()) };
 }

@@ -35,7 +35,7 @@ test("the existing resource keeps its name and its other sources", () => {
         pathPrefix: /v1
         methods:
           - GET
-- name: shop_web
+- name: web
   peer: east
   action: deny
 - name: web
@@ -60,4 +60,9 @@ test("a machine gets a config entry, and a command that quotes its names", () =>
   const { manifest, command } = remedy(workload("it's"), workload("db"), { Name: "db", Sources: [{ Name: "web", Action: "allow" }] });
   expect(JSON.parse(manifest)).toEqual({ Kind: "service-intentions", Name: "db", Sources: [{ Name: "web", Action: "allow" }, { Name: "it's", Action: "allow" }] });
   expect(command).toBe("lictor intention create -replace -allow 'it'\\''s' db");
+});
+
+test("a peer's caller is not the local service of that name", () => {
+  const { current, manifest } = allow("shop_web.west.peer", { ...OWNED, Sources: [{ Name: "shop_web", Action: "deny" }] });
+  expect([current, sources(manifest)]).toEqual(["none", "- name: web\n  action: deny\n- name: web\n  peer: west\n  action: allow"]);
 });

@@ -1,7 +1,7 @@
 /** Writes the intention that would allow an edge, merged with the destination's other intentions. */
 
 import { AUDIT_SOURCE, type Workload } from "./api";
-import { isNamespaced, shortName } from "./summary";
+import { isNamespaced, shortName, sourceOf } from "./summary";
 
 interface Source {
   Name: string;
@@ -27,7 +27,7 @@ export interface Remedy {
   resource?: string;
   format: "kubernetes" | "config entry";
   manifest: string;
-  /** Set unless the operator would undo a change through the API. */
+  /** Set unless the operator would undo a change through the API, or the source is at a peer. */
   command?: string;
 }
 
@@ -39,12 +39,13 @@ const ORIGIN = / ?\[(\S+) => (\S+)\]$/;
 
 export function remedy(source: Workload, destination: Workload, entry: IntentionsEntry | undefined): Remedy {
   const stored = entry?.Sources ?? [];
-  const isCaller = (it: Source) => !it.Peer && !it.SamenessGroup && it.Name.toLowerCase() === source.Service.toLowerCase();
+  const caller = sourceOf(source);
+  const isCaller = (it: Source) => (it.Peer ?? "") === (caller.Peer ?? "") && !it.SamenessGroup && it.Name.toLowerCase() === caller.Name.toLowerCase();
   const existing = stored.find(isCaller);
   const current = !existing ? "none" : existing.Permissions?.length ? "l7" : existing.Action === "allow" ? "allow" : "deny";
-  const withCaller = (sources: Source[]) => [...sources.filter((it) => !isCaller(it)).map(writable), { Name: source.Service, Action: "allow" }];
+  const withCaller = (sources: Source[]) => [...sources.filter((it) => !isCaller(it)).map(writable), { ...caller, Action: "allow" }];
   const owner = entry?.Meta?.[OWNER];
-  const command = owner ? undefined : `lictor intention create -replace -allow ${quote(source.Service)} ${quote(destination.Service)}`;
+  const command = owner || caller.Peer ? undefined : `lictor intention create -replace -allow ${quote(source.Service)} ${quote(destination.Service)}`;
   if (!owner && !destination.Namespace) {
     const written = { Kind: "service-intentions", Name: destination.Service, Sources: withCaller(stored), JWT: entry?.JWT, Meta: entry?.Meta };
     return { current, command, format: "config entry", manifest: JSON.stringify(prune(written), null, 2) };
@@ -56,7 +57,7 @@ export function remedy(source: Workload, destination: Workload, entry: Intention
   const [namespace = "", name] = resource?.split("/") ?? [destination.Namespace || owner?.split("/")[0], fallbackName];
   const areNamesShort = isNamespaced(destination) || isNamespaced(source);
   const reference = (meshName: string) => (areNamesShort ? shortReference(meshName, namespace) : { name: meshName });
-  const sources = withCaller(declared).map(({ Name, ...rest }: Source) => ({ ...(rest.Peer || rest.SamenessGroup ? { Name } : reference(Name)), ...rest }));
+  const sources = withCaller(declared).map(({ Name, ...rest }: Source) => ({ ...(rest.SamenessGroup ? { Name } : reference(Name)), ...rest }));
   const manifest = {
     apiVersion: "consul.hashicorp.com/v1alpha1",
     kind: "ServiceIntentions",

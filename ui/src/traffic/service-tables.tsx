@@ -5,7 +5,7 @@ import { type Edge, useTraffic } from "./api";
 import { Flags } from "./edge-row";
 import { latency, plural } from "./format";
 import { edgeId } from "./graph";
-import { fullName, isService, summarize } from "./summary";
+import { fullName, isService, pageOf, summarize } from "./summary";
 
 const LISTED_MAX = 50;
 
@@ -49,7 +49,7 @@ function Calls({ dc, title, peer, edges }: Props) {
               <tr key={edgeId(edge)}>
                 <td>
                   {isService(edge[peer]) ? (
-                    <Link dc={dc} to={{ name: "service", service: edge[peer].Service }}>
+                    <Link dc={dc} to={pageOf(edge[peer])}>
                       {fullName(edge[peer])}
                     </Link>
                   ) : (

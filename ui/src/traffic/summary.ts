@@ -1,5 +1,6 @@
 /** Sums edges, and says what stands out about them. */
 
+import type { View } from "../route";
 import type { Edge, Workload } from "./api";
 import { latency, percent, rate } from "./format";
 
@@ -66,6 +67,14 @@ const PLACEHOLDERS = new Map([
 ]);
 
 export const isService = ({ Service }: Workload) => !PLACEHOLDERS.has(Service);
+
+/** The name as an intention's source has it. Traffic names a service of a peered cluster `SERVICE.PEER.peer`. */
+export function sourceOf({ Service }: Workload): { Name: string; Peer?: string } {
+  const [, Name, Peer] = /^(.+)\.([^.]+)\.peer$/.exec(Service) ?? [];
+  return Name && Peer ? { Name, Peer } : { Name: Service };
+}
+
+export const pageOf = (workload: Workload): View => (sourceOf(workload).Peer ? { name: "peers" } : { name: "service", service: workload.Service });
 
 /** Whether the mesh name is `NAMESPACE_NAME`. */
 export const isNamespaced = ({ Namespace, Service }: Workload) => Namespace !== "" && Service.startsWith(`${Namespace}_`);
