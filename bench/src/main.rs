@@ -27,6 +27,7 @@ mod kubernetes;
 mod kv;
 mod load;
 mod only;
+mod peering;
 mod proxy;
 mod report;
 mod start;
@@ -72,6 +73,8 @@ enum Bench {
     Proxy(proxy::Flags),
     /// Compare a gateway with Envoy and HAProxy, at one and at thousands of routes, and time its route changes
     Gateway(gateway::Flags),
+    /// Time changes across a peering, and compare the mesh gateway with Envoy
+    Peering(peering::Flags),
     /// Time from exec to the first response of `agent -dev`
     Start(start::Flags),
 }
@@ -119,6 +122,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Fleet(flags) => fleet::run(&flags),
         Bench::FleetPublisher(flags) => fleet::publisher::run(&flags),
         Bench::Proxy(flags) => proxy::run(&flags),
+        Bench::Peering(flags) => peering::run(&flags),
         Bench::Gateway(flags) => gateway::run(&flags),
         Bench::Start(flags) => start::run(&flags),
     }
