@@ -9,14 +9,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::SealKey;
 use lictor_pod::gateway::check_output;
 use lictor_proxy::edge::Edge;
 use lictor_proxy::outbound::{RouteContext, RouteTable};
-use lictor_route_table::{Header, Row};
+use lictor_proxy_config::guards::{Guards, Traffic};
+use lictor_route_table::{Filter, Header, Row};
 use lictor_rpc::stream::ScopeChanges;
 use lictor_sidecar::{GatewayHost, GatewayStatus};
 use lictor_types::route_table::Scope;
+use lictor_types::{Answer, Consistency, Query, Read};
 use tokio::sync::watch;
 
 use crate::certificates::Certificates;
@@ -30,6 +33,8 @@ struct Gateway {
     certificates: Certificates,
     /// `None` until one could be read.
     header: Option<Header>,
+    /// Why all requests are denied: the defaults of its service have a guard that only Envoy applies.
+    denial: Option<String>,
     /// Why a listener of the header is not open.
     failure: Option<String>,
     status: watch::Sender<GatewayStatus>,
@@ -43,22 +48,58 @@ pub(crate) async fn serve(host: GatewayHost, key: Option<SealKey>, address: Opti
         *status = Err(format!("waiting for the routes of {scope}, which the operator publishes"))
     });
     let mut follower = watcher.follow_scope(scope).ok_or("the gateway's agent has no update stream")?;
-    let table = RouteTable::new(RouteContext::new(dialer.clone(), watcher, id));
+    let table = RouteTable::new(RouteContext::new(dialer.clone(), watcher.clone(), id));
     let mut edge = Edge::new(Arc::clone(&table), dialer, metrics.inbound.clone(), drain, workers);
     if let Some(address) = address {
         edge = edge.on_address(address);
     }
-    let mut gateway =
-        Gateway { table, edge, certificates: Certificates::new(key), header: None, failure: None, status };
+    let mut gateway = Gateway {
+        table,
+        edge,
+        certificates: Certificates::new(key),
+        header: None,
+        denial: None,
+        failure: None,
+        status,
+    };
+    let (sender, mut denials) = watch::channel(None);
+    let observe = |read: Read| {
+        if let Answer::Completed(merged) = read.answer {
+            sender.send_replace(Guards::of(&merged).denial(Traffic::Gateway).map(str::to_owned));
+        }
+    };
+    let defaults = Query::Completed(Box::new(registration(&service)));
+    let mut following = Box::pin(watcher.follow("the gateway's defaults", defaults, Consistency::Default, observe));
+    let mut has_defaults = false;
     loop {
         tokio::select! {
-            changes = follower.next() => gateway.apply(changes),
+            () = &mut following => return Ok(()),
+            Ok(()) = denials.changed() => {
+                has_defaults = true;
+                gateway.set_denial(denials.borrow_and_update().clone());
+            }
+            changes = follower.next(), if has_defaults => gateway.apply(changes),
             () = tokio::time::sleep(LISTEN_RETRY), if gateway.failure.is_some() => gateway.listen(),
         }
     }
 }
 
 impl Gateway {
+    fn set_denial(&mut self, denial: Option<String>) {
+        if denial != self.denial {
+            self.denial = denial.inspect(|reason| tracing::error!(reason, "denying all requests"));
+            let rows = self.header.clone().map(|header| Row::Header(self.guarded(header)));
+            self.table.apply(Vec::from_iter(rows.map(|row| (row.name(), Some(row)))));
+        }
+    }
+
+    fn guarded(&self, mut header: Header) -> Header {
+        for listener in &mut header.listeners {
+            listener.filters.extend(self.denial.clone().map(|reason| Filter::Invalid { reason }));
+        }
+        header
+    }
+
     fn apply(&mut self, changes: ScopeChanges) {
         let (mut rows, mut affects_listeners) = (Vec::new(), false);
         for (name, value) in changes.changed {
@@ -69,8 +110,9 @@ impl Gateway {
                 }
                 Ok(mut row) => {
                     self.certificates.open_password_files(&mut row);
-                    if let Row::Header(header) = &row {
+                    if let Row::Header(header) = &mut row {
                         self.header = Some(header.clone());
+                        *header = self.guarded(header.clone());
                         affects_listeners = true;
                     }
                     rows.push((name, Some(row)));

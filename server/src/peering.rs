@@ -158,6 +158,7 @@ impl ServerDatacenter {
         let roots = self.published.look(|store| store.authority().map(|authority| authority.roots()));
         let roots = roots.ok_or_else(|| ApiError::new(ErrorKind::Unavailable, "the mesh CA is not initialized yet"))?;
         Ok(TrustBundle {
+            tls12_suites: None,
             trust_domain: roots.trust_domain,
             roots: roots.roots.into_iter().map(|it| it.root_cert).collect(),
         })

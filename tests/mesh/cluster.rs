@@ -136,13 +136,21 @@ impl Drop for Cluster {
     }
 }
 
-/// Starts an application that responds with the request's `x-forwarded-client-cert`, its path, and `name`.
-async fn application(address: &str, name: &'static str) -> u16 {
+/// Starts an application that responds with the request's `x-user` and `x-forwarded-client-cert`, its path, and `name`.
+/// Under `/check/` it is an authorizer that takes `Authorization` for the user.
+pub(crate) async fn application(address: &str, name: &'static str) -> u16 {
     let listener = TcpListener::bind((address, 0)).await.expect("a free port");
     let port = listener.local_addr().expect("its address").port();
     let service = hyper::service::service_fn(move |request: Request<_>| async move {
         let caller = request.headers().get("x-forwarded-client-cert");
-        Ok::<_, Infallible>(Response::new(format!("{caller:?} {} {name}", request.uri().path())))
+        let user = request.headers().get("x-user");
+        let mut response = Response::new(format!("{user:?} {caller:?} {} {name}", request.uri().path()));
+        match request.headers().get("authorization") {
+            _ if !request.uri().path().starts_with("/check/") => {}
+            Some(user) => _ = response.headers_mut().insert("x-user", user.clone()),
+            None => *response.status_mut() = hyper::StatusCode::UNAUTHORIZED,
+        }
+        Ok::<_, Infallible>(response)
     });
     let tasks = Tasks::new();
     tasks.clone().spawn(async move {

@@ -7,6 +7,7 @@ mod dev;
 mod federation;
 mod gateway;
 mod gateways;
+mod guards;
 mod machines;
 mod migration;
 mod peering;

@@ -1,6 +1,10 @@
 //! Calls between two peered clusters, through their mesh gateways.
 
+use std::process::Command;
+
 use lictor_tests::peering::Api;
+use lictor_tests::process::START_LIMIT;
+use lictor_tests::{eventually, tools};
 use serde_json::{Value, json};
 
 use crate::cluster::{CLOSED, Cluster, LOCAL, REMOTE, VIA_OWN_GATEWAY};
@@ -94,4 +98,26 @@ async fn denial_and_deletion_close_open_connections_and_lost_servers_do_not() {
     east.agent.kill();
     west.api.has_state("east", "FAILING").await;
     west.is_cut_by(west.api.ok("DELETE /v1/peering/east", Value::Null)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mesh_entry_restricts_the_tls_of_peers() {
+    let [east, _west] = peered("tcp").await;
+    let roots = east.api.get("/v1/connect/ca/roots").await;
+    let name = format!("api.default.default.west.external.{}", roots["TrustDomain"].as_str().expect("a name"));
+    let line = format!("s_client -connect {}:8443 -servername {name} -tls1_2 -cipher AES128", east.agent.address);
+    for (incoming, passes) in [
+        (json!({}), true),
+        (json!({"TLSMinVersion": "TLSv1_3"}), false),
+        (json!({"CipherSuites": ["TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"]}), true),
+        (json!({"CipherSuites": ["TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"]}), false),
+    ] {
+        east.write(json!({"Kind": "mesh", "TLS": {"Incoming": incoming}})).await;
+        eventually(&incoming.to_string(), START_LIMIT, async || {
+            let (Ok(output) | Err(output)) =
+                tools::captured(Command::new("openssl").args(line.split(' ')), START_LIMIT);
+            if output.contains("BEGIN CERTIFICATE") == passes { Ok(()) } else { Err(output) }
+        })
+        .await;
+    }
 }

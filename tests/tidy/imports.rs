@@ -25,9 +25,15 @@ fn operator_imports_run_one_way() {
 #[test]
 fn proxy_core_imports_neither_direction() {
     const CORE: &[&str] = &["settings", "plans", "request_field", "io", "telemetry", "http", "jwt"];
-    let standalone = [CORE, &["inbound", "outbound"]].concat();
+    let standalone = [CORE, &["inbound", "outbound", "guards"]].concat();
     let mut rules: Vec<_> = CORE.iter().enumerate().map(|(index, layer)| (*layer, &CORE[..index])).collect();
-    rules.extend([("inbound", CORE), ("outbound", CORE), ("standalone", &standalone), ("edge", &standalone)]);
+    rules.extend([
+        ("inbound", CORE),
+        ("outbound", CORE),
+        ("standalone", &standalone),
+        ("guards", &standalone),
+        ("edge", &standalone),
+    ]);
     assert_imports("crates/proxy", &rules);
 }
 

@@ -127,6 +127,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "types",
             "peering",
             "config",
+            "proxy-config",
             "crds",
             "client",
             "identity",

@@ -182,6 +182,17 @@ pub fn cipher_suites() -> Vec<CipherSuite> {
     provider.cipher_suites.iter().filter(|suite| suite.tls13().is_none()).map(SupportedCipherSuite::suite).collect()
 }
 
+/// `all` with only those TLS 1.2 suites that `names` has, in Consul's spelling. `None` allows all.
+#[doc(hidden)]
+pub fn with_tls12_suites(all: Arc<CryptoProvider>, names: Option<&[String]>) -> Arc<CryptoProvider> {
+    let Some(names) = names else { return all };
+    let mut crypto = CryptoProvider::clone(&all);
+    crypto
+        .cipher_suites
+        .retain(|it| it.tls13().is_some() || names.iter().any(|name| it.suite().as_str() == Some(name)));
+    Arc::new(crypto)
+}
+
 /// The SNI that a sidecar sends for a service, as Consul's proxies do: `<service>.default.<dc>.internal.<trust domain>`.
 /// A `NAMESPACE_NAME` that is too long for one label gives `<name>.<namespace>.<dc>.internal.<trust domain>`.
 ///

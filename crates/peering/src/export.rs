@@ -45,7 +45,7 @@ impl Resource {
 }
 
 /// Our roots.
-pub fn trust_bundle(TrustBundle { trust_domain, roots }: TrustBundle) -> Resource {
+pub fn trust_bundle(TrustBundle { trust_domain, roots, .. }: TrustBundle) -> Resource {
     Resource::new(ResourceType::TrustBundle, "roots", &wire::Bundle { trust_domain, roots, partition: String::new() })
 }
 

@@ -64,7 +64,7 @@ pub fn trust_bundle(value: &[u8], own: &str, expected: Option<&str>) -> Result<T
     if !(1..=ROOTS_MAX).contains(&roots.len()) {
         return Err(format!("it must have 1 to {ROOTS_MAX} roots").into());
     }
-    Ok(TrustBundle { trust_domain, roots })
+    Ok(TrustBundle { trust_domain, roots, tls12_suites: None })
 }
 
 /// Reads the addresses of the peer's servers.

@@ -136,6 +136,9 @@ pub struct TrustBundle {
     /// Each as PEM.
     #[n(1)]
     pub roots: Vec<String>,
+    /// In a proxy's copy, the TLS 1.2 suites that our `mesh` entry allows. `None` for all.
+    #[n(2)]
+    pub tls12_suites: Option<Vec<String>>,
 }
 
 /// An instance that crosses a peering.

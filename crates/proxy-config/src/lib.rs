@@ -15,6 +15,8 @@ mod backend;
 mod checks;
 mod definition;
 pub mod endpoint;
+#[doc(hidden)]
+pub mod guards;
 mod inbound;
 mod protocol;
 mod route;

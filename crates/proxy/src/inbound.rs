@@ -11,6 +11,7 @@ mod drain;
 pub mod dry_run;
 mod exposed;
 mod failures;
+pub(crate) mod guard;
 mod http;
 pub(crate) mod intention;
 mod listener;

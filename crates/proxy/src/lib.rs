@@ -15,6 +15,8 @@
 //!   awaits it, where the small functions of this crate would not be inlined.
 
 pub mod edge;
+#[doc(hidden)]
+pub mod guards;
 mod http;
 pub mod inbound;
 pub mod io;

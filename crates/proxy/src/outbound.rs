@@ -18,7 +18,7 @@ mod connector;
 mod dialer;
 mod dials;
 mod fallback_log;
-mod filter;
+pub(crate) mod filter;
 mod forward;
 mod hash;
 mod hedge;
@@ -46,6 +46,7 @@ pub use dialer::{ConnectError, Dialer, MAX_CONNECTIONS, Remote};
 #[doc(hidden)]
 pub use fallback_log::FallbackLog;
 pub use hedge::{Attempt, Pacing, TRY_LIMIT, race};
+pub(crate) use http::NoBackends;
 pub use listener::Outbound;
 pub use on_demand::{OnDemand, ServiceCall};
 pub use recent::Recent;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use lictor_agent_core::proxy::plans::PlanWatcher;
 use lictor_peering::mesh::PeerTargets;
+use lictor_proxy_config::guards::{GuardedPlan, Guards};
 use lictor_proxy_config::{ChecksPlan, InboundPlan, TransparentPlan, UpstreamPlan};
 use lictor_rpc::SharedDatacenter;
 use lictor_rpc::blocking_query::QueryWatcher;
@@ -25,6 +26,19 @@ pub trait PlanSource: Send + Sync {
         proxy: NodeService,
         publish: &'a mut (dyn FnMut(InboundPlan) + Send),
     ) -> Boxed<'a, ()>;
+
+    /// Like [`Self::inbound`], with the guards. By default there are none.
+    #[doc(hidden)]
+    fn guarded_inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        proxy: NodeService,
+        publish: &'a mut (dyn FnMut(GuardedPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            self.inbound(service, proxy, &mut |plan| publish(GuardedPlan::new(plan, Guards::default()))).await
+        })
+    }
 
     /// Watches the plan for one upstream of `proxy`.
     fn upstream<'a>(
@@ -68,6 +82,15 @@ pub trait PlanSource: Send + Sync {
 }
 
 impl PlanSource for PlanWatcher {
+    fn guarded_inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        proxy: NodeService,
+        publish: &'a mut (dyn FnMut(GuardedPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(PlanWatcher::guarded_inbound(self, service, proxy, publish))
+    }
+
     fn queries(&self) -> Option<&QueryWatcher> {
         Some(&self.queries)
     }

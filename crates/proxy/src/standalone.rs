@@ -16,7 +16,8 @@ use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
 use tokio::sync::watch;
 
-use crate::inbound::{self, Acceptor, ApplicationAddresses, Drain, Intentions, SourceError};
+use crate::guards;
+use crate::inbound::{self, Acceptor, ApplicationAddresses, Drain, SourceError};
 use crate::io::follow_memory_limit;
 use crate::io::socket::{BindError, BoundPort, bind};
 use crate::io::unix::SocketFile;
@@ -176,7 +177,8 @@ impl ProxyGroup {
                 })?;
             }
             if let Some((port, application, addresses)) = accepts {
-                let intentions = Intentions::watch(Arc::clone(&plans), &service, &tasks);
+                let dialer = Dialer::new(tls.clone(), credentials.clone(), &deps, &metrics, tasks.clone());
+                let intentions = guards::watch(Arc::clone(&plans), &service, dialer, guards::Host::Service, &tasks);
                 let acceptor = Acceptor::new(tls, &deps, &metrics, Drain::new(), tasks.clone());
                 let mut half = acceptor.inbound(service.clone(), application, credentials, intentions);
                 half.application = addresses;

@@ -65,6 +65,10 @@ pub struct Listener {
     pub client_validation: Option<ClientValidation>,
     /// Whether TLS 1.2 is refused, whatever [`Header::requires_tls13`] says.
     pub requires_tls13: bool,
+    /// The TLS 1.2 suites of an ingress gateway; `None` for all.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cipher_suites: Option<Vec<String>>,
     /// The policies of the Gateway and the listener. They apply before those of a route.
     pub filters: Vec<Filter>,
     /// Whether it serves nothing, and only withholds its hostname from less specific listeners.

@@ -18,7 +18,9 @@ use crate::store::Store;
 type Config = Map<String, Value>;
 
 /// Maps `service-defaults` fields to proxy config keys.
-const PROXY_KEYS: [(&str, &str); 4] = [
+const PROXY_KEYS: [(&str, &str); 6] = [
+    ("RateLimits", "rate_limits"),
+    ("MaxRequestHeadersKB", "max_request_headers_kb"),
     ("BalanceInboundConnections", "balance_inbound_connections"),
     ("MaxInboundConnections", "max_inbound_connections"),
     ("LocalConnectTimeoutMs", "local_connect_timeout_ms"),

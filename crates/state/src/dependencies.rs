@@ -44,7 +44,7 @@ fn exact(table: Table, key: &str) -> WatchKey {
     WatchKey::new(table, key, false)
 }
 
-fn entry(kind: ConfigKind, name: &str) -> WatchKey {
+pub(crate) fn entry(kind: ConfigKind, name: &str) -> WatchKey {
     exact(Table::ConfigEntries, &config_key(kind, name))
 }
 

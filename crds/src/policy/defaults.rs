@@ -4,8 +4,8 @@ use super::field::Handling::Forbidden;
 use super::field::Shape::{Free, List, Object, OneOf};
 use super::field::{
     FAILOVER_POLICY, Field, Fields, MAX_CONCURRENT_REQUESTS, MAX_CONNECTIONS, MAX_PENDING_REQUESTS, NAMESPACE,
-    PARTITION, PASSIVE_HEALTH_CHECK, PATH_EXACT, PATH_PREFIX, PATH_REGEX, PRIORITIZE_BY_LOCALITY, boolean, field,
-    integer, object, text, texts,
+    PARTITION, PASSIVE_HEALTH_CHECK, PATH_EXACT, PATH_PREFIX, PATH_REGEX, PRIORITIZE_BY_LOCALITY, boolean, duration,
+    field, integer, object, text, texts,
 };
 
 pub(super) const SERVICE_DEFAULTS: Fields = &[
@@ -38,9 +38,9 @@ pub(super) const SERVICE_DEFAULTS: Fields = &[
     integer("localConnectTimeoutMs", "Timeout for connecting to the application."),
     integer("localRequestTimeoutMs", "Timeout for the application's response."),
     text("balanceInboundConnections", "`exact_balance` spreads connections evenly over Envoy's threads.").unenforced(),
-    integer("maxRequestHeadersKB", "Maximum size of a request's headers.").dropped(),
-    object("rateLimits", &[object("instanceLevel", RATE_LIMITS, "Limits of each instance.")], "Inbound rate limits.")
-        .unenforced(),
+    integer("maxRequestHeadersKB", "Maximum size of a request's headers."),
+    object("rateLimits", &[object("instanceLevel", RATE_LIMITS, "Limits of each instance.")], "Inbound rate limits."),
+    object("externalAuth", EXTERNAL_AUTH, "A service that must allow each inbound request, after the intentions."),
     ENVOY_EXTENSIONS,
 ];
 
@@ -116,13 +116,27 @@ const ENVOY_EXTENSIONS: Field = field(
     "envoyExtensions",
     List(&Object(&[
         text("name", "Name of the extension."),
-        boolean("required", "Fails the configuration if the extension cannot be applied."),
+        boolean("required", "Denies the traffic if the extension cannot be applied."),
         field("arguments", Free, "Arguments of the extension."),
     ])),
-    "Extensions for Envoy proxies on machines.",
+    "Envoy's extensions. Sidecars apply `builtin/ext-authz`.",
 )
-.unenforced()
 .admin_only();
+
+const EXTERNAL_AUTH: Fields = &[
+    text("service", "The authorizer, a mesh service. An intention must allow this service to call it."),
+    NAMESPACE,
+    integer("localPort", "Instead of `service`: the port of an authorizer in the same pod."),
+    field(
+        "protocol",
+        OneOf(&["http", "grpc"]),
+        "`grpc` is Envoy's `ext_authz` protocol. The default is `http`, where 200 allows.",
+    ),
+    duration("timeout", "Limit for one decision. The default is 1 s."),
+    text("pathPrefix", "Precedes the request's path in an HTTP call."),
+    texts("requestHeaders", "Headers that an HTTP authorizer receives, beside `Host` and `Authorization`."),
+    texts("responseHeaders", "Headers of its response that replace the request's."),
+];
 
 const UPSTREAM: Fields = &[
     text("name", "The upstream service. Only in `overrides`."),

@@ -193,7 +193,8 @@ pub(super) const PASSIVE_HEALTH_CHECK: Field = object(
 
 pub(super) const TLS_MIN_VERSION: Field = text("tlsMinVersion", "Lowest TLS version, such as `TLSv1_2`.");
 pub(super) const TLS_MAX_VERSION: Field = text("tlsMaxVersion", "Highest TLS version.");
-pub(super) const CIPHER_SUITES: Field = texts("cipherSuites", "Cipher suites for TLS 1.2 and earlier.");
+pub(super) const CIPHER_SUITES: Field =
+    texts("cipherSuites", "Cipher suites for TLS 1.2. The built-in proxy has only those with ECDHE and AEAD.");
 
 pub(super) const FAILOVER_POLICY: Fields = &[
     text("mode", "`sequential`, or `order-by-locality`, which is not implemented."),

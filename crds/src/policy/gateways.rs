@@ -65,7 +65,7 @@ const TLS: Fields = &[
     SDS,
     TLS_MIN_VERSION,
     TLS_MAX_VERSION.unenforced(),
-    CIPHER_SUITES.unenforced(),
+    CIPHER_SUITES,
 ];
 
 const INGRESS_SERVICE: Fields = &[

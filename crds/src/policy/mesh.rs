@@ -102,7 +102,7 @@ pub(super) const JWT_PROVIDER: Fields = &[
     object("cacheConfig", &[integer("size", "Maximum entries.")], "Cache of verified JWTs.").unenforced(),
 ];
 
-const TLS: Fields = &[TLS_MIN_VERSION, TLS_MAX_VERSION.unenforced(), CIPHER_SUITES.unenforced()];
+const TLS: Fields = &[TLS_MIN_VERSION, TLS_MAX_VERSION.unenforced(), CIPHER_SUITES];
 
 const NORMALIZATION: Fields = &[
     boolean("insecureDisablePathNormalization", "Leaves dot segments and escapes in the path."),

@@ -74,10 +74,9 @@ fn listener(entry: &ConfigEntry, written: &Value, warnings: &mut Vec<String>) ->
     if has_tls && matches!(version("TLSMaxVersion"), Some("TLSv1_0" | "TLSv1_1" | "TLSv1_2")) {
         warn("TLSMaxVersion has no effect; TLS 1.3 is offered");
     }
-    if has_tls && levels.iter().any(|tls| tls["CipherSuites"].as_array().is_some_and(|it| !it.is_empty())) {
-        warn("CipherSuites has no effect; only AEAD suites with forward secrecy are offered");
-    }
+    let suites = levels.iter().find_map(|tls| tls["CipherSuites"].as_array().filter(|it| !it.is_empty()));
     let mut listener = Listener::default();
+    listener.cipher_suites = suites.map(|names| names.iter().filter_map(Value::as_str).map(str::to_owned).collect());
     (listener.name, listener.port) = (port.to_string(), port);
     listener.protocol = match (Protocol::named(written["Protocol"].as_str().unwrap_or_default()).is_http(), has_tls) {
         (true, false) => ListenerProtocol::Http,

@@ -5,7 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_proxy::inbound::{ExternalPlan, Intentions, LinkedService, Origination, Terminating, destination_prefix};
+use lictor_identity::Tls;
+use lictor_proxy::guards;
+use lictor_proxy::inbound::{ExternalPlan, LinkedService, Origination, Terminating, destination_prefix};
+use lictor_proxy::outbound::Dialer;
 use lictor_proxy_config::endpoint::{View, endpoints};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Tasks;
@@ -61,7 +64,9 @@ impl Link {
     /// Serves the service at `listener` until `tasks` stop.
     pub(super) fn start(self, gateway: &ClassicGateway, listener: &Arc<Terminating>, tasks: &Tasks) {
         let (credentials, renewal) = gateway.leaf(&self.service, &self.datacenter);
-        let intentions = Intentions::watch(Arc::clone(&gateway.plans), &self.service, tasks);
+        let ClassicGateway { deps, metrics, plans, .. } = gateway;
+        let dialer = Dialer::new(Tls::new(Arc::clone(&deps.clock)), credentials.clone(), deps, metrics, tasks.clone());
+        let intentions = guards::watch(Arc::clone(plans), &self.service, dialer, guards::Host::Gateway, tasks);
         let linked = listener.link(self.service.clone(), credentials, intentions);
         let (publisher, addresses) = watch::channel(Addresses::default());
         tasks.spawn(renewal);

@@ -26,6 +26,7 @@ pub(crate) mod enforcement;
 mod entries;
 mod entry;
 pub(crate) mod gateways;
+pub(crate) mod guards;
 mod intentions;
 mod names;
 mod owned_secret;

@@ -150,7 +150,11 @@ async fn rejected_resource_leaves_the_last_good_value_and_the_stream() {
         (bundle(&own.trust_domain), "same trust domain"),
         (bundle("b.consul"), "new token"),
         (
-            export::trust_bundle(TrustBundle { trust_domain: "a.consul".into(), roots: vec!["?".into()] }),
+            export::trust_bundle(TrustBundle {
+                trust_domain: "a.consul".into(),
+                roots: vec!["?".into()],
+                tls12_suites: None,
+            }),
             "roots are invalid",
         ),
     ] {

@@ -7,6 +7,7 @@ use lictor_agent_core::proxy::plans::PlanWatcher;
 use lictor_config::Config;
 use lictor_peering::mesh::PeerTargets;
 use lictor_proxy::PlanSource;
+use lictor_proxy_config::guards::GuardedPlan;
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::transport::Boxed;
@@ -45,10 +46,19 @@ impl PlanSource for Plans {
         proxy: NodeService,
         publish: &'a mut (dyn FnMut(InboundPlan) + Send),
     ) -> Boxed<'a, ()> {
+        Box::pin(async move { self.guarded_inbound(service, proxy, &mut |guarded| publish(guarded.plan)).await })
+    }
+
+    fn guarded_inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        proxy: NodeService,
+        publish: &'a mut (dyn FnMut(GuardedPlan) + Send),
+    ) -> Boxed<'a, ()> {
         Box::pin(async move {
             let (latest, mut plans) = watch::channel(None);
-            let mut store = |plan: InboundPlan| drop(latest.send_replace(Some(plan)));
-            let mut watching = std::pin::pin!(self.watcher.inbound(service, proxy, &mut store));
+            let mut store = |plan: GuardedPlan| drop(latest.send_replace(Some(plan)));
+            let mut watching = std::pin::pin!(self.watcher.guarded_inbound(service, proxy, &mut store));
             let mut reported = self.reported.clone();
             loop {
                 tokio::select! {
@@ -56,9 +66,9 @@ impl PlanSource for Plans {
                     Ok(()) = plans.changed() => {}
                     Ok(()) = reported.changed() => {}
                 }
-                let Some(plan) = plans.borrow_and_update().clone() else { continue };
-                let default_allow = reported.borrow_and_update().unwrap_or(plan.default_allow);
-                publish(InboundPlan { default_allow, ..plan });
+                let Some(mut guarded) = plans.borrow_and_update().clone() else { continue };
+                guarded.plan.default_allow = reported.borrow_and_update().unwrap_or(guarded.plan.default_allow);
+                publish(guarded);
             }
         })
     }

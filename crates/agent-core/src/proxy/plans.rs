@@ -18,6 +18,7 @@ use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
 use lictor_peering::mesh::PeerTargets;
+use lictor_proxy_config::guards::{GuardedPlan, Guards, Traffic};
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::discovery_chain::ChainAnswer;
@@ -69,8 +70,19 @@ impl PlanWatcher {
     pub async fn inbound(
         &self,
         service: &ServiceName,
-        mut proxy: NodeService,
+        proxy: NodeService,
         publish: &mut (dyn FnMut(InboundPlan) + Send),
+    ) {
+        self.guarded_inbound(service, proxy, &mut |guarded| publish(guarded.plan)).await;
+    }
+
+    /// Like [`Self::inbound`], with the guards.
+    #[doc(hidden)]
+    pub async fn guarded_inbound(
+        &self,
+        service: &ServiceName,
+        mut proxy: NodeService,
+        publish: &mut (dyn FnMut(GuardedPlan) + Send),
     ) {
         proxy.proxy.upstreams.clear();
         let mut specs = about(proxy, service, &self.datacenter);
@@ -80,7 +92,10 @@ impl PlanWatcher {
         let mut changed = |state: &ProxyState| {
             let (Some(proxy), Some(mesh_http)) = (state.completed(), state.mesh_section("HTTP")) else { return };
             match state.intentions(&proxy, &Subscription::Intentions) {
-                Ok(Some(intentions)) => publish(InboundPlan::of(&proxy, &mesh_http, intentions, self.default_allow)),
+                Ok(Some(intentions)) => {
+                    let plan = InboundPlan::of(&proxy, &mesh_http, intentions, self.default_allow);
+                    publish(GuardedPlan::new(plan, Guards::of(&proxy)));
+                }
                 Ok(None) => {}
                 Err(_) => tracing::error!(%service, "intentions are filtered by ACLs; keeping the previous ones"),
             }
@@ -141,7 +156,14 @@ impl PlanWatcher {
             let of_peer = upstream.as_ref().and_then(|upstream| peers::direct_plan(state, &proxy, upstream));
             let of_chain =
                 || Some(peers::chain_plan(state, &proxy, here, state.upstream(&topic, upstream?, here, trust_domain)?));
-            if let Some((plan, peers)) = of_peer.or_else(of_chain) {
+            if let Some((mut plan, peers)) = of_peer.or_else(of_chain) {
+                if let Some(reason) = Guards::of(&proxy).denial(Traffic::Outbound) {
+                    tracing::error!(upstream = name, reason, "denying all calls to the upstream");
+                    plan.backends
+                        .values_mut()
+                        .flat_map(|it| &mut it.targets)
+                        .for_each(|it| it.endpoints = Some(Vec::new()));
+                }
                 publish(plan, peers);
             }
         };

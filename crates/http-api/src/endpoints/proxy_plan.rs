@@ -37,7 +37,7 @@ type Latest = watch::Sender<Option<(String, Value)>>;
 pub(crate) async fn inbound(caller: Caller, JsonBody(body): JsonBody) -> HandlerResult {
     let (service, proxy) = registration(&body)?;
     let (watcher, latest) = (watcher(&caller), Latest::default());
-    let watching = async { watcher.inbound(&service, proxy, &mut |plan| publish(&latest, &plan)).await };
+    let watching = async { watcher.guarded_inbound(&service, proxy, &mut |plan| publish(&latest, &plan)).await };
     respond(&caller, &service, &latest, Box::pin(watching)).await
 }
 

@@ -17,7 +17,7 @@ use rustls::{
     ClientConfig, DigitallySignedStruct, DistinguishedName, Error as TlsError, ServerConfig, SignatureScheme,
 };
 
-use super::{Tls, forget_sessions, joined, mesh_provider};
+use super::{Tls, forget_sessions, joined, mesh_provider, with_tls12_suites};
 use crate::credentials::Credential;
 use crate::material::{MaterialError, Roots, provider};
 use crate::peers::{PeerError, only_uri};
@@ -28,12 +28,17 @@ use crate::spiffe::{SpiffeId, TrustDomain};
 pub struct PeerTrust {
     roots: Roots,
     trust_domain: TrustDomain,
+    tls12_suites: Option<Arc<[String]>>,
 }
 
 impl PeerTrust {
-    /// Reads roots in PEM.
-    pub fn new(trust_domain: &str, roots: &[String]) -> Result<Self, MaterialError> {
-        Ok(Self { roots: Roots::from_pem(&roots.join("\n"))?, trust_domain: trust_domain.parse()? })
+    /// Reads roots in PEM. `tls12_suites` is as for [`with_tls12_suites`].
+    pub fn new(trust_domain: &str, roots: &[String], tls12_suites: Option<&[String]>) -> Result<Self, MaterialError> {
+        Ok(Self {
+            roots: Roots::from_pem(&roots.join("\n"))?,
+            trust_domain: trust_domain.parse()?,
+            tls12_suites: tls12_suites.map(Arc::from),
+        })
     }
 
     /// The identity in `uri`, if it is a service of this peer.
@@ -56,10 +61,13 @@ pub fn is_own_gateway(own: &Credential, chain: &[CertificateDer<'_>]) -> bool {
 impl Tls {
     /// Inbound mTLS for the services of `peer`, and for our mesh gateways, which call on their behalf.
     pub fn server_for_peer(&self, own: &Arc<Credential>, peer: &PeerTrust) -> Result<Arc<ServerConfig>, TlsError> {
-        let mut config = ServerConfig::builder_with_details(provider(), self.time())
-            .with_protocol_versions(&[&TLS13, &TLS12])?
-            .with_client_cert_verifier(Arc::new(CallerVerifier { own: Arc::clone(own), peer: peer.clone() }))
-            .with_cert_resolver(Arc::new(SingleCertAndKey::from(own.chain().certified())));
+        let mut config = ServerConfig::builder_with_details(
+            with_tls12_suites(provider(), peer.tls12_suites.as_deref()),
+            self.time(),
+        )
+        .with_protocol_versions(&[&TLS13, &TLS12])?
+        .with_client_cert_verifier(Arc::new(CallerVerifier { own: Arc::clone(own), peer: peer.clone() }))
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(own.chain().certified())));
         forget_sessions(&mut config);
         Ok(Arc::new(config))
     }
@@ -71,11 +79,14 @@ impl Tls {
         peer: PeerTrust,
         identities: &[String],
     ) -> Result<Arc<ClientConfig>, TlsError> {
-        let mut config = ClientConfig::builder_with_details(mesh_provider(), self.time())
-            .with_protocol_versions(&[&TLS13, &TLS12])?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(TargetVerifier { peer, identities: identities.to_vec() }))
-            .with_client_cert_resolver(own.chain().as_client_certificate());
+        let mut config = ClientConfig::builder_with_details(
+            with_tls12_suites(mesh_provider(), peer.tls12_suites.as_deref()),
+            self.time(),
+        )
+        .with_protocol_versions(&[&TLS13, &TLS12])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(TargetVerifier { peer, identities: identities.to_vec() }))
+        .with_client_cert_resolver(own.chain().as_client_certificate());
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
     }
@@ -207,7 +218,7 @@ mod tests {
         let (chain, key) = sign(&ours, false);
         let own = Arc::new(Credential::from_pem(&chain, &key, ours.root_pem(), now).unwrap());
         // The peer's bundle also has a root that names our trust domain.
-        let peer = PeerTrust::new("peer.consul", &[theirs.root_pem().into(), forged.root_pem().into()]).unwrap();
+        let peer = PeerTrust::new("peer.consul", &[theirs.root_pem().into(), forged.root_pem().into()], None).unwrap();
         let verifier = CallerVerifier { own, peer };
         let accepts = |ca, is_gateway| {
             let chain = certificates(&sign(ca, is_gateway).0).unwrap();

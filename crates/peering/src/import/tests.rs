@@ -116,7 +116,7 @@ fn list_prunes_other_imports_and_spares_the_proxies_of_its_services() {
 #[test]
 fn bundle_cannot_take_our_trust_domain_or_change_its_own() {
     let read = |domain: &str, roots, expected| {
-        let bundle = TrustBundle { trust_domain: domain.into(), roots: vec!["root".into(); roots] };
+        let bundle = TrustBundle { trust_domain: domain.into(), roots: vec!["root".into(); roots], tls12_suites: None };
         trust_bundle(&export::trust_bundle(bundle).value, "own.consul", expected).is_ok()
     };
     assert!(read("a.consul", 16, None) && read("a.consul", 1, Some("a.consul")));
@@ -147,7 +147,11 @@ fn fuzz_accepted_resource_can_be_logged_and_its_repetition_writes_nothing() {
         export::proxies("web", Some(&access()), &entries),
         export::service_list(vec!["web".into()]),
         export::server_addresses(vec!["192.0.2.1:8503".into()]),
-        export::trust_bundle(TrustBundle { trust_domain: "a.consul".into(), roots: vec!["root".into()] }),
+        export::trust_bundle(TrustBundle {
+            trust_domain: "a.consul".into(),
+            roots: vec!["root".into()],
+            tls12_suites: None,
+        }),
     ];
     let seeds = resources.map(|it| frame(&StreamMessage::from(Payload::Response(it.into_response(1)))).to_vec()).into();
     let words: &[&[u8]] = &[b"\x0a\x00", b"\xff\xff\xff\xff\x0f", b"*"];

@@ -67,8 +67,9 @@ impl Terminator {
             listener.client_validation.as_ref().map(|it| self.client_check(it, verifiers)).transpose()?;
         let versions: &[&SupportedProtocolVersion] =
             if requires_tls13 || listener.requires_tls13 { &[&TLS13] } else { &[&TLS13, &TLS12] };
+        let crypto = lictor_identity::tls::with_tls12_suites(provider(), listener.cipher_suites.as_deref());
         let builder =
-            ServerConfig::builder_with_details(provider(), Arc::clone(&self.time)).with_protocol_versions(versions)?;
+            ServerConfig::builder_with_details(crypto, Arc::clone(&self.time)).with_protocol_versions(versions)?;
         let builder = match &client_check {
             Some(check) => builder.with_client_cert_verifier(Arc::clone(check) as _),
             None => builder.with_no_client_auth(),

@@ -189,7 +189,9 @@ impl Handler for PathHandler {
             Exchange::begin(head, client, RequestPolicy { log: rules.access_log.clone(), ..RequestPolicy::default() });
         Box::pin(async move {
             Ok(match accepted {
-                Ok(()) => self.application.respond(exchange, body, self.protocol, rules.settings.connect_timeout).await,
+                Ok(()) => {
+                    self.application.respond(exchange, None, body, self.protocol, rules.settings.connect_timeout).await
+                }
                 Err(failure) => response::local_reply(exchange, failure),
             })
         })

@@ -1,5 +1,6 @@
 //! Inbound requests: normalize, authorize, and send to the application.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use hyper::header::{CONNECTION, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Version};
 use lictor_identity::SpiffeId;
-use lictor_proxy_config::Protocol;
+use lictor_proxy_config::{InboundSettings, Protocol};
 use lictor_runtime::Tasks;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -17,13 +18,14 @@ use super::addresses::{ApplicationAddresses, Reach};
 use super::client_cert;
 use super::drain::{Drain, Phase};
 use super::failures::{InboundCall, edge_of};
+use super::guard::Guarding;
 use super::intention::{Access, Intentions, PeerCall, Rules};
 use super::listener::Inbound;
 use super::normalize::{self, Verdict};
 use super::terminating::External;
 use crate::http::exchange::{Client, Exchange, Reauthorize, RequestPolicy, Timeouts};
 use crate::http::failure::Failure;
-use crate::http::message::{self, Hop};
+use crate::http::message::{self, Hop, Principal};
 use crate::http::pool::{APPLICATION_IDLE, Connection, Pool};
 use crate::http::response::{self, ResponseBody};
 use crate::http::server::{Handler, Incoming, Responding};
@@ -179,6 +181,11 @@ impl Authorizer {
         if let Some(external) = &self.application.external {
             external.rewrite_host(&mut head);
         }
+        let guarded = (!matches!(rules.guarding, Guarding::None)).then(|| Arc::clone(&rules));
+        if let Some(caller) = guarded.as_ref().and_then(|_| self.caller(&head, &client)) {
+            let principal = Principal(caller.to_string().into());
+            head.extensions.insert(principal);
+        }
         let settings = rules.settings;
         let timeouts = Timeouts::new(
             (settings.request_timeout, "local_request_timeout_ms"),
@@ -208,9 +215,14 @@ impl Authorizer {
         }
         Box::pin(async move {
             let mut response = match verdict {
-                Ok(Some(_)) => {
-                    self.application.respond(exchange, body, settings.protocol, settings.connect_timeout).await
-                }
+                Ok(Some(_)) => match guarded {
+                    Some(rules) => Box::pin(self.respond_guarded(exchange, body, rules)).await,
+                    None => {
+                        self.application
+                            .respond(exchange, None, body, settings.protocol, settings.connect_timeout)
+                            .await
+                    }
+                },
                 Ok(None) => redirect(exchange),
                 Err(failure) => response::local_reply(exchange, failure),
             };
@@ -220,6 +232,35 @@ impl Authorizer {
             }
             response::or_refuse(response)
         })
+    }
+
+    async fn respond_guarded(
+        &self,
+        exchange: Arc<Exchange>,
+        mut body: Incoming,
+        rules: Arc<Rules>,
+    ) -> Response<ResponseBody> {
+        let mut head = Cow::Borrowed(&exchange.head);
+        let checked = match &rules.guarding {
+            Guarding::None => Ok(()),
+            Guarding::By(guard) => guard.on_request(&exchange, &mut head, &mut body).await,
+            Guarding::Denied(reason) => {
+                self.application.call(&exchange.client).record(FailureCause::Denied, reason);
+                Err(response::local_reply(Arc::clone(&exchange), Failure::InvalidFilter))
+            }
+        };
+        if let Err(response) = checked {
+            return response;
+        }
+        // The caller may have passed an intention with a header that an authorizer has just replaced.
+        if let Err(failure) = self.authorize(&head, &exchange.client, &rules) {
+            return response::local_reply(Arc::clone(&exchange), failure);
+        }
+        let InboundSettings { protocol, connect_timeout, .. } = rules.settings;
+        let mut response =
+            self.application.respond(Arc::clone(&exchange), Some(&head), body, protocol, connect_timeout).await;
+        response::apply_edits(response.headers_mut(), &exchange);
+        response
     }
 }
 
@@ -250,10 +291,11 @@ impl Application {
         ("local_app".into(), address.into())
     }
 
-    /// Sends an admitted request to the application.
+    /// Sends an admitted request to the application, with the head `edited` if there is one.
     pub(super) async fn respond(
         &self,
         exchange: Arc<Exchange>,
+        edited: Option<&Parts>,
         body: Incoming,
         protocol: Protocol,
         connect_timeout: Duration,
@@ -264,7 +306,7 @@ impl Application {
         let hop = Hop::of(protocol, &exchange.head);
         let client = Arc::clone(&exchange.client);
         let connect = |pool| Box::pin(self.connect(pool, &client, hop, connect_timeout)) as _;
-        pool.respond(exchange, body, hop, self.external.as_ref().is_some_and(|it| it.has_tls()), &connect).await
+        pool.respond(exchange, edited, body, hop, self.external.as_ref().is_some_and(|it| it.has_tls()), &connect).await
     }
 
     async fn connect(

@@ -17,6 +17,7 @@ use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::SpiffeId;
 use lictor_identity::tls::peering::PeerTrust;
 use lictor_peering::mesh::Callers;
+use lictor_proxy_config::guards::{GuardedPlan, Guards};
 use lictor_proxy_config::{ExposedPath, InboundPlan, InboundSettings};
 use lictor_runtime::{Bug, Tasks};
 use lictor_types::intention::{AUDIT_SOURCE, IntentionPermission, WILDCARD};
@@ -24,6 +25,7 @@ use lictor_types::{Action, Intention, ServiceName, intention, intention_jwt, nam
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use super::guard::{CompileGuard, Guarding};
 use crate::http::exchange::Reauthorize;
 use crate::http::failure::Failure;
 use crate::http::matcher::Matcher;
@@ -39,8 +41,9 @@ pub(crate) struct Rules {
     /// The destination service.
     pub(crate) destination: String,
     pub(crate) settings: InboundSettings,
-    /// Whether any intention has permissions, so that only HTTP is accepted on the main port.
+    /// Whether any intention has permissions or there is a guard, so that only HTTP is accepted on the main port.
     pub(crate) needs_http: bool,
+    pub(crate) guarding: Guarding,
     pub(crate) exposed: Vec<ExposedPath>,
     pub(crate) metrics_address: String,
     pub(crate) access_log: Option<Arc<AccessLog>>,
@@ -116,10 +119,15 @@ impl Rules {
             decisions,
             namespaces,
             default: if default_allow { Some(Access::Allowed) } else { is_audited.then_some(Access::Audited) },
+            guarding: Guarding::None,
             providers: None,
             peers: None,
             trust: None,
         }
+    }
+
+    fn guarded(self, guarding: &Guarding) -> Self {
+        Self { needs_http: self.needs_http || !matches!(guarding, Guarding::None), guarding: guarding.clone(), ..self }
     }
 
     /// The rules of a TCP service with default settings.
@@ -133,6 +141,7 @@ impl Rules {
         let (SpiffeId::Service { service, .. }, true) = (caller, self.are_for(caller)) else {
             return Err(format!("{caller} is not a service identity"));
         };
+        self.guarding.allow_tcp()?;
         match self.decision(service.as_str()) {
             None if Bug::DenialByDefaultForgotten.is_injected() => Ok(Access::Allowed),
             None => self.default.ok_or_else(|| "no intention matches, and the default is to deny".into()),
@@ -208,7 +217,9 @@ impl Reauthorize for Rules {
     fn allows(&self, caller: &SpiffeId, head: &Parts) -> bool {
         let allows = |rules: &Self, caller| {
             // Like a TCP connection, another protocol passes only while no rule needs HTTP.
-            !(rules.needs_http && message::is_other_upgrade(head)) && rules.authorize_request(caller, head).is_some()
+            !matches!(rules.guarding, Guarding::Denied(_))
+                && !(rules.needs_http && message::is_other_upgrade(head))
+                && rules.authorize_request(caller, head).is_some()
         };
         match head.extensions.get::<PeerCall>() {
             Some(call) => allows(&self.of_peer(&call.peer), &call.caller),
@@ -276,7 +287,7 @@ impl Intentions {
     /// Follows the inbound plans of `service` in one of `tasks`. Everything is denied until the first plan.
     pub fn watch(source: Arc<dyn PlanSource>, service: &ServiceName, tasks: &Tasks) -> Self {
         let (publisher, intentions) = Self::closed();
-        tasks.spawn(publisher.follow(source, service.clone()));
+        tasks.spawn(publisher.follow(source, service.clone(), None));
         intentions
     }
 
@@ -338,7 +349,7 @@ impl Intentions {
                 return reason;
             }
             if was_undetected && rules.needs_http {
-                return "the connection does not carry HTTP, and the service now has L7 intentions".into();
+                return "the connection does not carry HTTP, and the service now has L7 intentions or guards".into();
             }
         }
     }
@@ -361,16 +372,22 @@ impl IntentionsPublisher {
     }
 
     /// Publishes the inbound plans of `service` until cancelled.
-    pub(crate) async fn follow(self, source: Arc<dyn PlanSource>, service: ServiceName) {
-        let latest = Mutex::new((None::<InboundPlan>, None::<Callers>));
+    pub(crate) async fn follow(self, source: Arc<dyn PlanSource>, service: ServiceName, compile: Option<CompileGuard>) {
+        let latest = Mutex::new((None::<(InboundPlan, Guarding)>, None::<Callers>));
         let publish = || {
-            if let (Some(plan), callers) = &*latest.lock() {
-                self.publish(Rules::with_peers(plan, callers.as_ref()));
+            if let (Some((plan, guarding)), callers) = &*latest.lock() {
+                self.publish(Rules::with_peers(plan, guarding, callers.as_ref()));
             }
         };
-        let mut set_plan = |plan: InboundPlan| {
+        let mut compiled = (Guards::default(), Guarding::None);
+        let mut set_plan = |GuardedPlan { plan, guards, .. }| {
+            // Unchanged guards retain their connections.
+            if compiled.0 != guards {
+                compiled.1 = Guarding::of(service.as_str(), &guards, compile.as_ref());
+                compiled.0 = guards;
+            }
             tracing::debug!(%service, intentions = plan.intentions.len(), "updated inbound configuration");
-            latest.lock().0 = Some(plan);
+            latest.lock().0 = Some((plan, compiled.1.clone()));
             publish();
         };
         let set_callers = |callers| {
@@ -378,7 +395,7 @@ impl IntentionsPublisher {
             publish();
         };
         tokio::join!(
-            source.inbound(&service, registration(&service), &mut set_plan),
+            source.guarded_inbound(&service, registration(&service), &mut set_plan),
             self.providers.follow(&*source),
             self.follow_callers(&*source, &service, &set_callers),
         );

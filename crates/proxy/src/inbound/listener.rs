@@ -31,6 +31,7 @@ use super::addresses::{ApplicationAddresses, Reach};
 use super::drain::{Drain, Phase};
 use super::exposed;
 use super::failures::{InboundCall, edge_of};
+use super::guard::Guarding;
 use super::http::{Application, Authorizer};
 use super::intention::{Access, Intentions, Rules};
 use super::mesh_ports::{MeshPorts, Port};
@@ -252,10 +253,17 @@ impl Inbound {
             return Box::pin(self.serve_tap(accepted)).await;
         }
         self.intentions.peer = accepted.cluster.take();
-        let verdict = self.intentions.authorize(&accepted.peer);
+        let mut verdict = self.intentions.authorize(&accepted.peer);
         // A clone, so that `self.intentions` still reports any change since the verdict.
         let rules = self.intentions.clone().current().unwrap_or_default();
         let is_http = accepted.port == Port::Main && rules.settings.protocol.is_http();
+        if let Guarding::By(guard) = &rules.guarding
+            && verdict.is_ok()
+            && !is_http
+            && !guard.admits_connection()
+        {
+            verdict = Err("the service's rate limit is exceeded".into());
+        }
         let call = self.call(caller, Some(&accepted.peer), accepted.port);
         let connect = Box::pin(self.connect(call, accepted.port, rules.settings.connect_timeout));
         let is_audited = verdict == Ok(Access::Audited);

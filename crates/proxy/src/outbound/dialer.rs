@@ -319,7 +319,8 @@ impl Dialer {
                 return Err(ConnectError::Refused("only a service's main port crosses a peering"));
             }
             Some(peer) => {
-                let trust = PeerTrust::new(&peer.bundle.trust_domain, &peer.bundle.roots);
+                let trust =
+                    PeerTrust::new(&peer.bundle.trust_domain, &peer.bundle.roots, peer.bundle.tls12_suites.as_deref());
                 let trust = trust.map_err(|_| ConnectError::Refused("the peer has no valid trust bundle"))?;
                 self.tls.client_for_peer(&credential, trust, &peer.identities)
             }

@@ -31,6 +31,7 @@ use std::sync::Arc;
 use hyper::header::RETRY_AFTER;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Response, StatusCode};
+use lictor_proxy_config::guards::Authorizer;
 use lictor_route_table::{Filter, RouteKind};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Resolver, Tasks};
@@ -153,6 +154,11 @@ impl Filters {
         steps.retain(|step| !step.is_idle());
         steps.shrink_to_fit();
         Self(steps)
+    }
+
+    /// The filter for an authorizer of a service's inbound requests.
+    pub(crate) fn of_authorizer(authorizer: &Authorizer) -> Result<Self, String> {
+        Ok(Self(vec![Step::ExternalAuth(Box::new(ExternalAuth::of_extension(authorizer)?))]))
     }
 
     /// Checks a TCP or TLS connection from `client`. A guard that needs HTTP denies it.

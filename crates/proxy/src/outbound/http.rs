@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use hyper::Response;
 use hyper::http::request::Parts;
+use lictor_proxy_config::Protocol;
 use lictor_runtime::transport::Boxed;
 
 use super::connection::{OutboundConnection, Transit};
@@ -21,7 +22,7 @@ use crate::http::server::{Handler, Incoming, Responding};
 use crate::io::memory;
 
 /// What a router's filters may call. None of them makes a request of its own.
-struct NoBackends;
+pub(crate) struct NoBackends;
 
 /// Validates a request of the application, and brings it into the shared form.
 pub(super) fn admit(head: &mut Parts, client: &Client) -> Result<(), Failure> {
@@ -102,6 +103,30 @@ impl OutboundConnection {
     pub(super) fn refuse(&self, exchange: &Arc<Exchange>, failure: Failure) -> Response<ResponseBody> {
         exchange.count_for(&self.upstream_edge());
         response::local_reply(Arc::clone(exchange), failure)
+    }
+}
+
+/// For a filter whose one backend is this upstream.
+impl Backends for OutboundConnection {
+    fn call(
+        self: Arc<Self>,
+        _: &str,
+        exchange: Arc<Exchange>,
+        body: Incoming,
+        is_grpc: bool,
+    ) -> Boxed<'static, Response<ResponseBody>> {
+        Box::pin(async move {
+            self.upstream.loaded().await;
+            let plan = self.upstream.plan();
+            let Some(at) = plan.router.find(&exchange.head) else { return self.refuse(&exchange, Failure::NoRoute) };
+            // The service need not have a protocol in its defaults.
+            let protocol = match plan.protocol {
+                _ if is_grpc => Protocol::Grpc,
+                Protocol::Tcp => Protocol::Http,
+                protocol => protocol,
+            };
+            self.respond(Request::new(&exchange, protocol), body, &plan, &plan.router.candidates()[at]).await
+        })
     }
 }
 

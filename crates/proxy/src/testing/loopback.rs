@@ -114,7 +114,7 @@ impl Web {
 
     /// Takes the intentions from `plans` from now on.
     pub fn follow(&self, plans: Arc<dyn PlanSource>, tasks: &Tasks) {
-        tasks.spawn(self.intentions.clone().follow(plans, "web".parse().unwrap()));
+        tasks.spawn(self.intentions.clone().follow(plans, "web".parse().unwrap(), None));
     }
 }
 

@@ -68,7 +68,7 @@ fn rules(intentions: Vec<Intention>) -> Rules {
 async fn start(issuer: &Issuer) -> (Mesh, watch::Sender<Option<Value>>) {
     let mesh = Mesh::start(Protocol::Http, 1).await;
     let (sender, entry) = watch::channel(Some(issuer.entry(json!({"Forwarding": {"HeaderName": "x-claims"}}))));
-    mesh.tasks.spawn(mesh.webs[0].rules.clone().follow(Arc::new(Providers(entry)), "web".parse().unwrap()));
+    mesh.tasks.spawn(mesh.webs[0].rules.clone().follow(Arc::new(Providers(entry)), "web".parse().unwrap(), None));
     mesh.webs[0].rules.publish(rules(vec![admin_only("api", "sso")]));
     (mesh, sender)
 }

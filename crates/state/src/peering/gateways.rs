@@ -75,7 +75,8 @@ impl Store {
                 gateways = addresses(self.mesh_gateways().iter(), EGRESS_TAG);
             }
         }
-        Ok((index, PeerService { bundle, access, gateways }))
+        index = index.max(self.config_entries.index_of(ConfigKind::Mesh, "mesh", &self.indexes));
+        Ok((index, PeerService { bundle: self.with_tls_settings(&bundle, "Outgoing"), access, gateways }))
     }
 
     /// The routes of our mesh gateways. They pass peers on to the servers only with a `server_port`.
@@ -92,7 +93,9 @@ impl Store {
                 let in_mesh = self.virtual_addresses.rows().map(|row| row.service.to_ascii_lowercase());
                 services.extend(in_mesh.filter(|name| is_exportable(name)));
             }
-            routes.exports.insert(peer.to_owned(), Exports { bundle: bundle.clone(), services });
+            routes
+                .exports
+                .insert(peer.to_owned(), Exports { bundle: self.with_tls_settings(bundle, "Incoming"), services });
             // Every import of a peer lists the same gateways.
             let import = self.import_names(peer).find(|import| import.ends_with(PROXY_SUFFIX));
             if let Some((access, gateways)) = import.and_then(|import| self.imported_gateways(peer, import, bundle))
@@ -110,6 +113,18 @@ impl Store {
 }
 
 impl Store {
+    /// `bundle` with the `mesh` entry's TLS settings for `direction`. Only peers may use TLS 1.2 at all.
+    pub(super) fn with_tls_settings(&self, bundle: &TrustBundle, direction: &str) -> TrustBundle {
+        let tls12_suites = self.config_entries.get(ConfigKind::Mesh, "mesh").and_then(|mesh| {
+            let tls = &mesh.field("TLS")[direction];
+            let listed = Vec::from_iter(
+                tls["CipherSuites"].as_array().into_iter().flatten().filter_map(|it| it.as_str().map(str::to_owned)),
+            );
+            if tls["TLSMinVersion"] == "TLSv1_3" { Some(Vec::new()) } else { Some(listed).filter(|it| !it.is_empty()) }
+        });
+        TrustBundle { tls12_suites, ..bundle.clone() }
+    }
+
     pub(super) fn mesh_gateways_index(&self) -> Index {
         let of_gateways = self.services_of_kind(KIND_MESH_GATEWAY).map(|it| self.exported_index(it.name.as_str()));
         of_gateways.fold(self.indexes.of_extinction(Table::Services), Index::max)
@@ -137,7 +152,8 @@ impl Published {
     pub fn watch_peer_service(&self, query: &PeerServiceQuery) -> Watch {
         let import = import_key(&query.peer, &import_of(query));
         let keys = [(Table::Imports, &*import), (Table::Bundles, &query.peer), (Table::MeshGateways, "")];
-        self.watch_keys(keys.map(|(table, key)| WatchKey::new(table, key, false)))
+        let keys = keys.map(|(table, key)| WatchKey::new(table, key, false));
+        self.watch_keys(keys.into_iter().chain([crate::dependencies::entry(ConfigKind::Mesh, "mesh")]))
     }
 
     /// Watches [`Store::gateway_routes`].

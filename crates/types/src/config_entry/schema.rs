@@ -124,6 +124,7 @@ const SERVICE_DEFAULTS: Fields = &[
     opt("LocalConnectTimeoutMs", Integer),
     opt("LocalRequestTimeoutMs", Integer),
     opt("BalanceInboundConnections", Text),
+    opt("MaxRequestHeadersKB", Integer),
     opt(
         "RateLimits",
         Object(&[must(

@@ -37,8 +37,8 @@ pub(super) struct Survey {
     old_sidecars: Option<OldSidecars>,
     /// The sidecars of release 0.2.0 and earlier. `None` while no resource depends on them.
     earlier_sidecars: Option<OldSidecars>,
-    /// The sidecars that know no peers. `None` while no resource depends on them.
-    unpeered_sidecars: Option<OldSidecars>,
+    /// The sidecars that know neither peers nor guards. `None` while no resource depends on them.
+    released_sidecars: Option<OldSidecars>,
     /// Whether a gateway carries the calls of each gateway's entry, and of each destination.
     gateways: BTreeMap<(Kind, String), Result<(), Problem>>,
     /// The namespaced services of each datacenter, while a wildcard needs them. They include those without a pod here.
@@ -76,6 +76,14 @@ impl Survey {
     /// Returns the condition of a valid resource, or `None` until the survey covers it.
     pub(super) fn enforcement(&self, resource: &Resource) -> Option<Result<(), Problem>> {
         let desired = resource.desired.as_ref().ok()?;
+        if has_guards(resource)
+            && let Some(pods) = self.released_sidecars.as_ref()?.affected_by(resource)
+        {
+            let message = format!(
+                "sidecars of 0.3.0 or earlier apply no rate limit, authorizer or extension; restart them: {pods}"
+            );
+            return Some(Err(Problem::new(Reason::OldSidecar, message)));
+        }
         if let Some(problem) = not_implemented(resource) {
             return Some(Err(problem));
         }
@@ -97,7 +105,7 @@ impl Survey {
             }
         }
         if names_peer(resource)
-            && let Some(pods) = self.unpeered_sidecars.as_ref()?.affected_by(resource)
+            && let Some(pods) = self.released_sidecars.as_ref()?.affected_by(resource)
         {
             let message = format!(
                 "calls to and from peers fail in pods with a sidecar of 0.3.0 or earlier; restart them: {pods}"
@@ -114,7 +122,11 @@ impl Survey {
 
 /// Reports the fields of a valid resource that no sidecar acts on.
 pub(crate) fn not_implemented(resource: &Resource) -> Option<Problem> {
-    let fields: Vec<_> = resource.desired.as_ref().ok()?.unenforced.iter().collect();
+    let desired = resource.desired.as_ref().ok()?;
+    if let Some(denial) = &desired.denial {
+        return Some(Problem::new(Reason::Unsupported, denial));
+    }
+    let fields: Vec<_> = desired.unenforced.iter().collect();
     let effect = match resource.kind {
         _ if fields.is_empty() => return None,
         Kind::ServiceIntentions => {
@@ -125,6 +137,9 @@ pub(crate) fn not_implemented(resource: &Resource) -> Option<Problem> {
             return Some(Problem::new(Reason::Unsupported, format!("{}: not supported; {advice}", list(&fields))));
         }
         Kind::IngressGateway | Kind::TerminatingGateway => "no effect on the built-in gateway",
+        _ if fields.iter().any(|field| field.ends_with("tracing_json")) => {
+            "no effect on sidecars, which send spans to spec.config.otlp_endpoint"
+        }
         _ => "no effect on sidecars",
     };
     Some(Problem::new(Reason::NotImplemented, format!("{}: not implemented; {effect}", list(&fields))))
@@ -214,9 +229,9 @@ impl Job for Surveyor {
             if resources.iter().any(|it| it.desired.as_ref().is_ok_and(|desired| desired.http_field.is_some())) {
                 survey.old_sidecars = Some(OldSidecars::of(&catalog::search(pass.servers, OLD_SIDECARS).await?));
             }
-            if resources.iter().any(|it| names_peer(it)) {
-                let filter = OLD_SIDECARS.replace(r#""http""#, r#""peers""#);
-                survey.unpeered_sidecars = Some(OldSidecars::of(&catalog::search(pass.servers, &filter).await?));
+            if resources.iter().any(|it| names_peer(it) || has_guards(it)) {
+                let filter = OLD_SIDECARS.replace(r#""http""#, r#""guards""#);
+                survey.released_sidecars = Some(OldSidecars::of(&catalog::search(pass.servers, &filter).await?));
             }
             let is_intention = |it: &&&Arc<Resource>| it.kind == Kind::ServiceIntentions;
             if resources.iter().filter(is_intention).any(|it| it.body().is_some_and(wildcards::may_occur_in)) {
@@ -244,6 +259,10 @@ impl Job for Surveyor {
     }
 }
 
+fn has_guards(resource: &Resource) -> bool {
+    resource.desired.as_ref().is_ok_and(|it| it.has_guards || it.denial.is_some())
+}
+
 fn names_peer(resource: &Resource) -> bool {
     let has_target =
         resource.kind == Kind::ServiceResolver && resource.body().is_some_and(|it| it.contains(r#""Peer":"#));
@@ -251,9 +270,11 @@ fn names_peer(resource: &Resource) -> bool {
 }
 
 impl OldSidecars {
-    /// Names the pods of an intention's destination, or the callers of another resource's service.
+    /// Names the pods that enforce a resource: those of its service, or for routes their callers.
     fn affected_by(&self, resource: &Resource) -> Option<String> {
-        let pods: BTreeSet<&String> = if resource.kind == Kind::ServiceIntentions {
+        let pods: BTreeSet<&String> = if resource.kind == Kind::ProxyDefaults {
+            self.by_service.values().flatten().collect()
+        } else if matches!(resource.kind, Kind::ServiceIntentions | Kind::ServiceDefaults) {
             self.by_service.get(&resource.target).into_iter().flatten().collect()
         } else {
             self.by_upstream.get(&resource.target).into_iter().flatten().chain(&self.transparent).collect()

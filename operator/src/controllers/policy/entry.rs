@@ -27,6 +27,9 @@ pub(super) fn normalize(kind: Kind, name: &str, mut body: Value, mut desired: De
         let envoy = keys.filter(|key| key.starts_with("envoy_") && *key != METRICS_ADDRESS);
         desired.unenforced.extend(envoy.map(|key| format!("spec.config.{key}")));
     }
+    if matches!(kind, Kind::ServiceDefaults | Kind::ProxyDefaults) {
+        super::guards::normalize(name, &mut body, &mut desired)?;
+    }
     if kind == Kind::TerminatingGateway {
         super::gateways::take_pods(name, &mut body, &mut desired)?;
     }
@@ -44,7 +47,7 @@ pub(super) fn normalize(kind: Kind, name: &str, mut body: Value, mut desired: De
         Kind::ServiceResolver => Some("spec".to_owned()),
         _ => None,
     };
-    desired.needs_mesh = desired.http_field.is_some() || body["MutualTLSMode"] == "strict";
+    desired.needs_mesh = desired.http_field.is_some() || desired.has_guards || body["MutualTLSMode"] == "strict";
     body["Name"] = name.into();
     let entry = parse(kind, &body).and_then(|entry| entry.admit().map(|()| entry));
     let entry = entry.map_err(|problem| Problem::invalid(format!("spec: {}", problem.trim())))?;

@@ -92,6 +92,10 @@ pub(crate) struct Desired {
     pub needs_mesh: bool,
     /// Path of a field that sidecars of release 0.2.0 do not know.
     pub recent_field: Option<String>,
+    /// Whether it has a rate limit or an authorizer, which sidecars of release 0.3.0 ignore.
+    pub has_guards: bool,
+    /// What is denied, because sidecars cannot apply a guard.
+    pub denial: Option<String>,
     /// What a TerminatingGateway says about its pods.
     pub pods: Option<Box<Pods>>,
     pub cost: Cost,

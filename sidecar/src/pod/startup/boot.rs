@@ -9,7 +9,8 @@ use arc_swap::ArcSwap;
 use lictor_agent::listeners;
 use lictor_agent_core::proxy::plans::{PlanWatcher, registration};
 use lictor_identity::{Credentials, CredentialsPublisher, RpcMaterial, SpiffeError, SpiffeId};
-use lictor_proxy::inbound::{Acceptor, Inbound, Intentions, Phase, PortHealth};
+use lictor_proxy::guards;
+use lictor_proxy::inbound::{Acceptor, Inbound, Phase, PortHealth};
 use lictor_proxy::io::socket::BoundPort;
 use lictor_proxy::outbound::{Dialer, Outbound, Upstream};
 use lictor_proxy::{PlanSource, ProxyDeps};
@@ -252,7 +253,13 @@ impl Shared {
         let acceptor = Acceptor::new(tls, &self.proxy_deps(), &self.metrics, drain, tasks);
         let reserved = self.pod.reserved_ports(&self.settings);
         let half = |(service, own): (&crate::ServiceSpec, &Credentials)| {
-            let intentions = Intentions::watch(Arc::clone(plans), &service.name, &self.upkeep_tasks);
+            let intentions = guards::watch(
+                Arc::clone(plans),
+                &service.name,
+                self.dialer(own),
+                guards::Host::Service,
+                &self.upkeep_tasks,
+            );
             let application = SocketAddr::new(self.settings.local_address, service.port);
             let mut inbound = acceptor.inbound(service.name.clone(), application, own.clone(), intentions);
             inbound.application = self.application.clone();

@@ -4,6 +4,7 @@ use lictor_client::{Client, ClientError, encode_path};
 use lictor_identity::{Credentials, SpiffeId};
 use lictor_peering::mesh::PeerTargets;
 use lictor_proxy::{PlanSource, TcpPlans};
+use lictor_proxy_config::guards::GuardedPlan;
 use lictor_proxy_config::{ChecksPlan, InboundPlan, Settings, TransparentPlan, UpstreamPlan};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::SystemRng;
@@ -129,10 +130,19 @@ impl PlanSource for AgentPlans {
         proxy: NodeService,
         publish: &'a mut (dyn FnMut(InboundPlan) + Send),
     ) -> Boxed<'a, ()> {
+        Box::pin(async move { self.guarded_inbound(service, proxy, &mut |guarded| publish(guarded.plan)).await })
+    }
+
+    fn guarded_inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        proxy: NodeService,
+        publish: &'a mut (dyn FnMut(GuardedPlan) + Send),
+    ) -> Boxed<'a, ()> {
         Box::pin(async move {
             self.poll("inbound", &|registered| registered.unwrap_or(&proxy).clone(), publish).await;
             log_fallback("inbound");
-            self.fallback.inbound(service, proxy, publish).await;
+            self.fallback.guarded_inbound(service, proxy, publish).await;
         })
     }
 

@@ -15,6 +15,7 @@ fn settings(proxy: &ConnectProxy) -> Vec<String> {
     let has_inbound = proxy.local_service_port > 0 || proxy.local_service_socket_path.is_some();
     let fields = [
         ("Expose.Checks without LocalServicePort", !has_inbound && Settings::of(&proxy.expose).truth("checks")),
+        // Only those of config entries apply.
         ("EnvoyExtensions", proxy.envoy_extensions.as_ref().is_some_and(|it| !it.0.is_empty())),
     ];
     let fields = fields.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned());

@@ -114,7 +114,11 @@ impl Routes {
         let mut before = std::mem::take(&mut state.peers);
         for (peer, exports) in &desired.exports {
             // The servers have validated the bundle. Without one, the peer has no route.
-            if let Ok(trust) = PeerTrust::new(&exports.bundle.trust_domain, &exports.bundle.roots) {
+            if let Ok(trust) = PeerTrust::new(
+                &exports.bundle.trust_domain,
+                &exports.bundle.roots,
+                exports.bundle.tls12_suites.as_deref(),
+            ) {
                 let connections = before.remove(peer).map_or_else(half_of_connections, |(_, connections)| connections);
                 state.peers.insert(peer.clone(), (trust, connections));
             }

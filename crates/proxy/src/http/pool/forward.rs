@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use hyper::Response;
+use hyper::http::request::Parts;
 use lictor_runtime::transport::Boxed;
 
 use super::{Connection, Pool, RESENDS_MAX, SendErrorKind, UpstreamBody};
@@ -22,6 +23,7 @@ impl Pool {
     pub(crate) async fn respond(
         self: &Arc<Self>,
         exchange: Arc<Exchange>,
+        edited: Option<&Parts>,
         body: Incoming,
         hop: Hop,
         is_https: bool,
@@ -33,7 +35,7 @@ impl Pool {
         let sent = tokio::select! {
             biased;
             failure = interrupt.wait() => Err(failure),
-            sent = pool.send(&exchange, Replay::new(body, &exchange, hop, 0), hop, is_https, connect) => sent,
+            sent = pool.send(&exchange, edited.unwrap_or(&exchange.head), Replay::new(body, &exchange, hop, 0), hop, is_https, connect) => sent,
         };
         match sent {
             Ok(response) => response::proxied(exchange, response, interrupt, None).await,
@@ -44,6 +46,7 @@ impl Pool {
     async fn send(
         self: &Arc<Self>,
         exchange: &Exchange,
+        head: &Parts,
         body: Replay,
         hop: Hop,
         is_https: bool,
@@ -52,7 +55,7 @@ impl Pool {
         let (mut resends, mut was_delivered) = (0, false);
         let is_repeatable = exchange.head.method.is_idempotent() && body.is_empty();
         loop {
-            let mut head = Cow::Borrowed(&exchange.head);
+            let mut head = Cow::Borrowed(head);
             message::for_hop(&mut head, hop, is_https)?;
             // The server may be closing the other idle connections too.
             let pooled = if was_delivered { None } else { self.take(hop, is_repeatable) };

@@ -13,7 +13,7 @@ use lictor_proxy_config::InboundPlan;
 use lictor_rpc::extension::{ExtendedAnswer, ExtendedQuery};
 use lictor_types::ServiceName;
 
-use super::{Intentions, IntentionsPublisher, Rules};
+use super::{Guarding, Intentions, IntentionsPublisher, Rules};
 use crate::plans::PlanSource;
 
 /// In the extensions of a request from a peer.
@@ -25,15 +25,18 @@ pub(crate) struct PeerCall {
 }
 
 impl Rules {
-    pub(super) fn with_peers(plan: &InboundPlan, callers: Option<&Callers>) -> Self {
-        let local = Self::of(plan.clone());
+    pub(super) fn with_peers(plan: &InboundPlan, guarding: &Guarding, callers: Option<&Callers>) -> Self {
+        let local = Self::of(plan.clone()).guarded(guarding);
         let of_peer = |(peer, Caller { bundle, intentions }): (&String, &Caller)| {
             let InboundPlan { default_allow, settings, .. } = *plan;
             let service = plan.service.clone();
             let plan =
                 InboundPlan { service, intentions: intentions.clone(), default_allow, settings, ..Default::default() };
-            let trust = Some(PeerTrust::new(&bundle.trust_domain, &bundle.roots).ok()?);
-            Some((peer.clone(), Arc::new(Self { trust, access_log: local.access_log.clone(), ..Self::of(plan) })))
+            let trust = Some(PeerTrust::new(&bundle.trust_domain, &bundle.roots, bundle.tls12_suites.as_deref()).ok()?);
+            Some((
+                peer.clone(),
+                Arc::new(Self { trust, access_log: local.access_log.clone(), ..Self::of(plan).guarded(guarding) }),
+            ))
         };
         Self { peers: callers.map(|callers| callers.iter().filter_map(of_peer).collect()), ..local }
     }

@@ -1,6 +1,7 @@
 //! Lets an authorization service decide, over HTTP or gRPC. Whatever is no clear decision denies the request.
 
 mod decision;
+mod extension;
 mod grpc;
 mod login;
 
@@ -12,6 +13,7 @@ use hyper::body::Body;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, DATE, HOST, HeaderMap, HeaderName, SERVER, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::{Request, StatusCode};
+use lictor_proxy_config::guards::Authorizer;
 use lictor_route_table as table;
 use tokio::time::timeout;
 
@@ -23,6 +25,7 @@ use crate::http::message::{self, is_editable};
 use crate::http::response::HeaderAction;
 use crate::http::server::Incoming;
 use decision::{Allowance, Decision, Denial};
+use extension::Extension;
 use login::Login;
 
 /// The largest response body of the service. A denial may be a login page.
@@ -40,6 +43,8 @@ pub(super) struct ExternalAuth {
     body_limit: usize,
     /// Set for `forwardAuth`.
     login: Option<Login>,
+    /// Set in a sidecar.
+    extension: Option<Extension>,
 }
 
 impl ExternalAuth {
@@ -57,7 +62,7 @@ impl ExternalAuth {
             request_headers: names(&auth.request_headers)?,
             response_headers: names(&auth.response_headers)?,
             body_limit: auth.body_bytes as usize,
-            login: None,
+            ..Self::default()
         })
     }
 
@@ -67,6 +72,16 @@ impl ExternalAuth {
             backend: auth.backend.clone(),
             response_headers: names(&auth.response_headers)?,
             login,
+            ..Self::default()
+        })
+    }
+
+    pub(super) fn of_extension(authorizer: &Authorizer) -> Result<Self, String> {
+        Ok(Self {
+            is_grpc: authorizer.is_grpc,
+            path_prefix: authorizer.path_prefix.trim_end_matches('/').into(),
+            body_limit: authorizer.body_bytes as usize,
+            extension: Some(Extension::compile(authorizer)?),
             ..Self::default()
         })
     }
@@ -88,15 +103,17 @@ impl ExternalAuth {
             content = read.map_err(|error| error.request_failure())?.0;
             *body = Incoming::Complete(content.clone());
         }
-        let (request, content) = if self.is_grpc {
+        let (mut request, content) = if self.is_grpc {
             grpc::request(exchange, head, &self.request_headers, content)
         } else if let Some(login) = &self.login {
             (login.request(head)?, content)
         } else {
             (self.http_request(head, content.len())?, content)
         };
-        let call = self.call(side_call::exchange(request, &exchange.client), content, backends);
-        let decision = timeout(side_call::TIMEOUT, call).await.unwrap_or_else(|_| Err("it timed out".into()));
+        self.extension.iter().for_each(|it| it.complete(&mut request, head));
+        let limit = self.extension.as_ref().map_or(side_call::TIMEOUT, |it| it.settings.timeout);
+        let call = self.call(side_call::exchange(request, &exchange.client), content, head, backends);
+        let decision = timeout(limit, call).await.unwrap_or_else(|_| Err("it timed out".into()));
         match decision {
             Ok(Decision::Allow(allowance)) => Ok(allowance.apply(head.to_mut(), exchange)?),
             // The client would take it for the backend's success. Only a gRPC service can mean that.
@@ -109,7 +126,7 @@ impl ExternalAuth {
             }
             Err(error) => {
                 tracing::debug!(backend = self.backend, error, "authorization service failed");
-                Err(Failure::ExternalFailed.into())
+                Err(self.extension.as_ref().map_or(Failure::ExternalFailed.into(), |it| it.failure(exchange)))
             }
         }
     }
@@ -130,13 +147,22 @@ impl ExternalAuth {
         Ok(request)
     }
 
-    async fn call(&self, call: Arc<Exchange>, body: Bytes, backends: &Arc<dyn Backends>) -> Result<Decision, String> {
+    async fn call(
+        &self,
+        call: Arc<Exchange>,
+        body: Bytes,
+        request: &Parts,
+        backends: &Arc<dyn Backends>,
+    ) -> Result<Decision, String> {
         let body = Incoming::Complete(body);
         let response = Arc::clone(backends).call(&self.backend, Arc::clone(&call), body, self.is_grpc).await;
         let (head, body) = response.into_parts();
         let (body, trailers) = side_call::read(body, RESPONSE_MAX).await.map_err(|error| error.to_string())?;
         if let Some(failure) = call.outcome().failure {
             return Err(failure.to_string());
+        }
+        if let Some(extension) = self.extension.as_ref().filter(|_| !self.is_grpc && !head.status.is_server_error()) {
+            return Ok(extension.decision(&head, body, request));
         }
         match head.status {
             StatusCode::OK if self.is_grpc => grpc::decision(&body, &trailers),

@@ -13,7 +13,8 @@ pub(super) fn write() -> (Vec<ByteVec>, Store) {
     let edit = |name: &str, edit| ExtendedChange::Peering(PeeringChange { name: name.into(), id: name.into(), edit });
     let create = |name: &str| {
         let dialing = Dialing { addresses: vec!["192.0.2.1:443".into()], sealed_secret: vec![1], ..Dialing::default() };
-        let bundle = Some(TrustBundle { trust_domain: "peer.consul".into(), roots: vec!["PEM".into()] });
+        let bundle =
+            Some(TrustBundle { trust_domain: "peer.consul".into(), roots: vec!["PEM".into()], tls12_suites: None });
         let mut peering =
             Peering { name: name.into(), id: name.into(), dialing: Some(dialing), bundle, ..Peering::default() };
         peering.secrets.active = Some([2; 32].into());

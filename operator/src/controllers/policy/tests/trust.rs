@@ -51,8 +51,11 @@ async fn admission_rejects_conflicts_and_only_warns_without_a_datacenter() {
     cluster.apply(ServiceIntentions, "shop/api", ALLOW_WEB);
     assert_eq!(admit(&cluster, ServiceIntentions, "shop/api", DENY_WEB), "admitted");
     assert!(admit(&cluster, ServiceIntentions, "shop/second", DENY_WEB).starts_with("Conflict: the older"));
-    let limits = "rateLimits: {instanceLevel: {requestsPerSecond: 5}}";
-    assert!(admit(&cluster, ServiceDefaults, "shop/api", limits).starts_with("warning: spec.rateLimits: not"));
+    let limits = "balanceInboundConnections: exact_balance";
+    assert!(
+        admit(&cluster, ServiceDefaults, "shop/api", limits)
+            .starts_with("warning: spec.balanceInboundConnections: not")
+    );
 
     cluster.cached.kinds.get_mut(&ServiceIntentions).unwrap().is_ours = false;
     assert!(admit(&cluster, ServiceIntentions, "shop/bad", "{}").starts_with("warning: Lictor ignores"));

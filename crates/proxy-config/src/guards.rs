@@ -1,0 +1,177 @@
+//! What restricts a service's traffic beside its intentions: rate limits, authorizers and other extensions. Internal.
+//!
+//! The proxy, the operator's conditions and `migrate check` all decide by [`Guards::read`].
+//!
+//! Invariant: a guard that the built-in proxy cannot apply denies.
+
+mod authorizer;
+
+use lictor_types::NodeService;
+use lictor_types::gateway::KIND_API_GATEWAY;
+use lictor_types::service::KIND_CONNECT_PROXY;
+use serde::{Deserialize, Serialize};
+
+pub use self::authorizer::{Authorizer, AuthorizerTarget, HeaderNames};
+use crate::{InboundPlan, Match, Settings};
+
+/// The one extension that the built-in proxy applies.
+pub const EXT_AUTHZ: &str = "builtin/ext-authz";
+const LISTENER_KEY: &str = "envoy_public_listener_json";
+/// The filters for which Envoy's listener is replaced in order to restrict callers.
+const RESTRICTING_FILTERS: [&str; 4] = ["ext_authz", "jwt_authn", "rbac", "ratelimit"];
+
+/// An [`InboundPlan`] with a further field, which older readers skip.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GuardedPlan {
+    /// The rest.
+    #[serde(flatten)]
+    pub plan: InboundPlan,
+    /// None from an older agent.
+    #[serde(default)]
+    pub guards: Guards,
+}
+
+impl GuardedPlan {
+    /// Joins the two.
+    pub fn new(plan: InboundPlan, guards: Guards) -> Self {
+        Self { plan, guards }
+    }
+}
+
+/// The guards of one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Guards {
+    /// The first that matches a request applies.
+    pub rate_limits: Vec<RateLimit>,
+    /// Each must allow a request.
+    pub authorizers: Vec<Authorizer>,
+    /// The traffic that is denied, each with the reason.
+    pub denials: Vec<(Traffic, String)>,
+    /// The optional extensions that are left out.
+    pub skipped: Vec<String>,
+}
+
+/// What an extension is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Traffic {
+    /// Calls to the service.
+    Inbound,
+    /// Its own calls.
+    Outbound,
+    /// The requests of a Gateway with its name.
+    Gateway,
+}
+
+/// A token bucket of each instance.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RateLimit {
+    /// Empty for all requests, and for TCP connections.
+    pub paths: Match,
+    /// Above 0.
+    pub per_second: u32,
+    /// 0 for `per_second`.
+    pub burst: u32,
+}
+
+impl Guards {
+    /// The guards of a merged registration.
+    pub fn of(proxy: &NodeService) -> Self {
+        let extensions = proxy.proxy.envoy_extensions.iter().flat_map(|list| Settings::each(&list.0));
+        Self::read(&proxy.proxy.destination_service_name, extensions, &Settings::of(&proxy.proxy.config))
+    }
+
+    /// The guards in the `EnvoyExtensions` and the proxy configuration of `service`.
+    pub fn read<'a>(service: &str, extensions: impl Iterator<Item = Settings<'a>>, config: &Settings<'_>) -> Self {
+        let limits = config.within("rate_limits").and_then(|it| it.within("InstanceLevel")).unwrap_or_default();
+        let rate_limits = limits.rows("Routes").chain([limits]).filter_map(|it| RateLimit::read(&it)).collect();
+        let mut guards = Self { rate_limits, ..Self::default() };
+        extensions.for_each(|extension| guards.add(service, &extension));
+        if let Some(filter) = RESTRICTING_FILTERS.iter().find(|it| config.text(LISTENER_KEY).contains(*it)) {
+            guards
+                .denials
+                .push((Traffic::Inbound, format!("{LISTENER_KEY} has the filter {filter}, which needs Envoy")));
+        }
+        guards
+    }
+
+    /// Why all of `traffic` is denied, if it is.
+    pub fn denial(&self, traffic: Traffic) -> Option<&str> {
+        self.denials.iter().find(|(of, _)| *of == traffic).map(|(_, reason)| reason.as_str())
+    }
+
+    fn add(&mut self, service: &str, extension: &Settings<'_>) {
+        let name = extension.text("Name");
+        let arguments = extension.within("Arguments").unwrap_or_default();
+        let is_outbound = ["Listener", "ListenerType"].iter().any(|key| arguments.text(key) == "outbound");
+        let traffic = match arguments.text("ProxyType") {
+            KIND_API_GATEWAY => Traffic::Gateway,
+            "" | KIND_CONNECT_PROXY if is_outbound => Traffic::Outbound,
+            _ => Traffic::Inbound,
+        };
+        let is_required = extension.truth("Required");
+        // Envoy would apply an optional authorizer too, so leaving it out would open the service.
+        let problem = match (name, traffic) {
+            (EXT_AUTHZ, Traffic::Inbound) => match Authorizer::read(&arguments.within("Config").unwrap_or_default()) {
+                Ok(authorizer) if !authorizer.is(service) => return self.authorizers.push(authorizer),
+                // `proxy-defaults` also reaches the authorizer's own sidecar.
+                Ok(_) if !is_required => return self.skipped.push(name.to_owned()),
+                Ok(_) => "names the service as its own authorizer",
+                Err(problem) => problem,
+            },
+            (EXT_AUTHZ, Traffic::Gateway) => "does not apply to a Gateway: use externalAuth in a GatewayTrafficPolicy",
+            (EXT_AUTHZ, Traffic::Outbound) => "applies only to inbound calls",
+            _ if is_required => "is required, and needs Envoy",
+            _ => return self.skipped.push(name.to_owned()),
+        };
+        self.denials.push((traffic, format!("the extension {name} {problem}")));
+    }
+}
+
+impl RateLimit {
+    fn read(limit: &Settings<'_>) -> Option<Self> {
+        let [path_exact, path_prefix, path_regex] =
+            ["PathExact", "PathPrefix", "PathRegex"].map(|key| limit.text(key).to_owned());
+        Some(Self {
+            paths: Match { path_exact, path_prefix, path_regex, ..Match::default() },
+            per_second: limit.positive("RequestsPerSecond")?,
+            burst: limit.number("RequestsMaxBurst").unwrap_or_default(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn authz(service: &Value) -> Value {
+        json!({"Name": EXT_AUTHZ, "Arguments": {"Config": {"HttpService": service}}})
+    }
+
+    #[test]
+    fn guard_that_cannot_be_applied_denies_its_traffic() {
+        let regex = json!({"AllowedHeaders": [{"SafeRegex": "x-.*"}]});
+        for (extension, denied) in [
+            (authz(&json!({"target": {"uri": "localhost:9191"}})), None),
+            (authz(&json!({"Target": {"URI": "192.0.2.1:9191"}})), Some(Traffic::Inbound)),
+            (authz(&json!({"Target": {"URI": "[::1]:1"}, "AuthorizationRequest": regex})), Some(Traffic::Inbound)),
+            (json!({"Name": EXT_AUTHZ}), Some(Traffic::Inbound)),
+            (json!({"Name": EXT_AUTHZ, "Arguments": {"ProxyType": "api-gateway"}}), Some(Traffic::Gateway)),
+            (
+                json!({"Name": "builtin/lua", "Required": true, "Arguments": {"Listener": "outbound"}}),
+                Some(Traffic::Outbound),
+            ),
+            (json!({"Name": "builtin/wasm", "Required": true}), Some(Traffic::Inbound)),
+            (json!({"Name": "builtin/wasm"}), None),
+        ] {
+            let guards = Guards::read("api", Settings::each(std::slice::from_ref(&extension)), &Settings::default());
+            assert_eq!(guards.denials.first().map(|it| it.0), denied, "{extension}");
+        }
+    }
+}
