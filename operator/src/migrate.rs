@@ -3,15 +3,18 @@
 //! It runs the injector's and the controller's own decisions, and changes nothing.
 
 mod check;
+mod cluster;
 mod documents;
 mod gateways;
 mod input;
 mod mesh;
+mod release;
 mod report;
 mod sources;
 mod template;
 #[cfg(test)]
 mod tests;
+mod unread;
 mod workloads;
 
 use std::path::PathBuf;
@@ -20,7 +23,12 @@ use serde::Serialize;
 use serde_json::Value;
 
 pub use check::check;
-pub use sources::{parse, read_cluster, read_cluster_of, read_files, read_paths};
+pub use cluster::{read_cluster, read_cluster_of};
+#[doc(hidden)]
+pub use release::owned_definitions;
+#[doc(hidden)]
+pub use sources::read_documents;
+pub use sources::{parse, read_files, read_paths};
 pub use template::pod_of;
 
 /// One Kubernetes object, or a file that could not be parsed.
@@ -60,6 +68,9 @@ pub struct Report {
     pub findings: Vec<Finding>,
     /// The number of other objects.
     pub unaffected: usize,
+    /// What was not checked, each with the reason.
+    #[doc(hidden)]
+    pub skipped: Vec<String>,
 }
 
 /// What would happen to one object.

@@ -31,7 +31,7 @@ pub(crate) struct Flags {
 pub(crate) async fn run(kube: &KubeFlags, note: Note, Verb::Check(flags): Verb) -> Result<Report> {
     let manifests = match flags.filename.is_empty() {
         true => migrate::read_cluster_of(Cluster::connect(kube, note).await?.client).await,
-        false => migrate::read_paths(&flags.filename),
+        false => migrate::read_documents(&flags.filename),
     };
     let report = migrate::check(manifests.map_err(Error::of)?, kube.namespace.as_deref().unwrap_or("default"));
     Ok(flags.output.render(&report, || report.lines().join("\n"))?.with_code(if report.is_blocked() { 2 } else { 0 }))

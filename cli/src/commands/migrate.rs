@@ -58,7 +58,7 @@ fn check(flags: CheckFlags) -> Result<Output, Failure> {
     run_here(async move {
         let manifests = match flags.filename.is_empty() {
             true => migrate::read_cluster().await,
-            false => migrate::read_paths(&flags.filename),
+            false => migrate::read_documents(&flags.filename),
         };
         let report = migrate::check(manifests.map_err(|error| Failure::of(&error))?, &flags.namespace);
         let output = match flags.output {

@@ -45,6 +45,7 @@ pub(crate) use self::inputs::service_object;
 pub(crate) use self::placement::namespace_facts;
 use self::state::Shared;
 use self::watches::Watches;
+pub(crate) use self::watches::{GATEWAY_API_GROUP, GATEWAY_API_VERSIONS};
 use crate::k8s::cache::Caches;
 use crate::k8s::cluster::{self, GatewaySettings};
 use crate::servers::Connector;

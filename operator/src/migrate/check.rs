@@ -7,9 +7,10 @@ use lictor_crds::policy::Kind;
 
 use super::input::Input;
 use super::mesh::Mesh;
-use super::{Finding, Manifest, Outcome, Report, gateways, workloads};
+use super::{Finding, Manifest, Outcome, Report, gateways, release, workloads};
 use crate::controllers::catalog_sync;
 use crate::controllers::policy::authorize::{Decision, Owner, authorize};
+use crate::controllers::policy::enforcement::not_implemented;
 use crate::controllers::policy::resource::Reason;
 
 /// Checks `manifests`. Objects without a namespace are in `namespace`.
@@ -24,17 +25,20 @@ pub fn check(manifests: Vec<Manifest>, namespace: &str) -> Report {
         }
     }
     meshes.iter_mut().for_each(|mesh| review_resources(&input, mesh, &mut findings));
-    workloads::review(&input, &meshes, &mut findings);
+    let members = workloads::review(&input, &meshes, &mut findings);
     review_synced(&input, &meshes, &mut findings);
-    gateways::review(&input, &mut findings);
+    let mut skipped = gateways::review(&input, &meshes, &members, &mut findings);
+    skipped.extend(input.skipped.iter().cloned());
+    release::review(&input, &mut findings);
 
     let resources: BTreeSet<_> = input.resources.values().map(|(at, _)| *at).collect();
-    let count = findings.len();
+    let is_unaffected = |at: &&usize| findings[**at].messages.is_empty() && !resources.contains(at);
+    let unaffected = input.objects.keys().filter(is_unaffected).count();
     let relevant =
         findings.into_iter().enumerate().filter(|(at, it)| !it.messages.is_empty() || resources.contains(at));
     let mut findings: Vec<_> = relevant.map(|(_, finding)| finding).collect();
     findings.sort_by_key(|finding| Reverse(finding.result));
-    Report { assumes_datacenter: input.assumes_datacenter, unaffected: count - findings.len(), findings }
+    Report { assumes_datacenter: input.assumes_datacenter, unaffected, findings, skipped }
 }
 
 /// Decides on the policy resources of `mesh`, and records the accepted ones in it.
@@ -50,6 +54,13 @@ fn review_resources(input: &Input, mesh: &mut Mesh<'_>, findings: &mut [Finding]
                 let warnings =
                     gateways::without_pods(resource, mesh.datacenter).into_iter().chain(mesh.warnings(resource, input));
                 warnings.for_each(|it| finding.note(Outcome::Warning, it));
+                if let Some(problem) = not_implemented(resource) {
+                    let denies = problem.reason == Reason::Unsupported;
+                    finding.note(if denies { Outcome::Unsupported } else { Outcome::Warning }, problem.message);
+                }
+                for target in mesh.remote_targets(resource) {
+                    mesh.review_remote("it", &target, input, finding);
+                }
             }
             Err(problem) if problem.reason == Reason::Unsupported => {
                 finding.note(Outcome::Unsupported, problem.message);

@@ -1,21 +1,25 @@
 //! Sorts manifests by kind, and reports the kinds that Lictor does not implement. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
-use kube::api::DynamicObject;
+use kube::api::{DynamicObject, ObjectMeta};
 use lictor_crds::policy::{CONSUL_GROUP, Kind, LICTOR_GROUP};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Mode};
 use lictor_gateway_api::Kind as GatewayApiKind;
 use serde_json::{Value, json};
 
-use super::{Finding, Manifest, Outcome, pod_of};
+use super::sources::is_object;
+use super::unread::{self, Unread};
+use super::{Finding, Manifest, Outcome, pod_of, release};
+use crate::controllers::gateways::GATEWAY_API_GROUP;
 use crate::controllers::policy::resource::Resource;
 use crate::controllers::policy::snapshot::Snapshot;
 use crate::k8s::cache::{CachedNamespace, CachedService};
 use crate::k8s::json::typed;
 use crate::k8s::labels::parse_bool;
+use crate::k8s::names::{FIELD_MANAGER, MANAGED_BY};
 
 /// What the manifests define. Each `usize` is the position of the object's finding.
 #[derive(Default)]
@@ -30,6 +34,39 @@ pub(super) struct Input {
     /// The objects of Gateway API and its extensions.
     pub gateway_api: Vec<(usize, GatewayApiKind, Value)>,
     pub resources: BTreeMap<(Kind, String), (usize, Arc<Resource>)>,
+    pub objects: BTreeMap<usize, Object>,
+    /// The CRDs.
+    pub definitions: Vec<(usize, ObjectMeta)>,
+    /// What is not checked, each with the reason.
+    pub skipped: BTreeSet<String>,
+    sources: Vec<String>,
+}
+
+/// What is kept of an object of any kind.
+pub(super) struct Object {
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
+    /// Whether consul-k8s' chart, a Gateway's controller or the operator made it.
+    pub is_generated: bool,
+    /// Its [`release::words`].
+    pub words: BTreeSet<String>,
+}
+
+impl Object {
+    fn of(object: &Value, finding: &Finding) -> Self {
+        let metadata = &object["metadata"];
+        let mut owners = metadata["ownerReferences"].as_array().into_iter().flatten();
+        let is_generated = metadata["labels"]["chart"] == release::CHART
+            || metadata["labels"][MANAGED_BY] == FIELD_MANAGER
+            || owners.any(|it| it["kind"] == "Gateway");
+        let mut words = BTreeSet::new();
+        if !matches!(&*finding.kind, "Secret" | "CustomResourceDefinition" | "ConsulDatacenter") {
+            release::words(object, &mut words);
+        }
+        let Finding { kind, namespace, name, .. } = finding.clone();
+        Self { kind, namespace, name, is_generated, words }
+    }
 }
 
 /// A pod, or an object with a pod template.
@@ -46,6 +83,11 @@ impl Input {
     /// Also returns a finding for each manifest. Objects without a namespace are in `namespace`.
     pub(super) fn read(manifests: Vec<Manifest>, namespace: &str) -> (Self, Vec<Finding>) {
         let (mut input, mut findings) = (Self::default(), Vec::new());
+        input.sources = manifests.iter().map(|it| it.source.clone()).collect();
+        input.sources.dedup();
+        if input.sources == [""] {
+            input.skipped.insert("ConfigMaps and Helm values: check them with -f".to_owned());
+        }
         for manifest in manifests {
             input.add(manifest, namespace, &mut findings);
         }
@@ -85,7 +127,12 @@ impl Input {
         let string = |pointer: &str| object.as_ref().ok()?.pointer(pointer)?.as_str().filter(|it| !it.is_empty());
         let kind = string("/kind").unwrap_or("File").to_owned();
         let namespace = match &*kind {
-            "File" | "Namespace" | "Registration" | "GatewayClass" | "GatewayClassConfig" => "",
+            "File"
+            | "Namespace"
+            | "Registration"
+            | "GatewayClass"
+            | "GatewayClassConfig"
+            | "CustomResourceDefinition" => "",
             _ => string("/metadata/namespace").unwrap_or(default_namespace),
         };
         let name = string("/metadata/name").or(string("/metadata/generateName")).unwrap_or_default().to_owned();
@@ -98,6 +145,11 @@ impl Input {
     }
 
     fn add_object(&mut self, at: usize, mut object: Value, finding: &mut Finding) -> Result<(), serde_json::Error> {
+        if !is_object(&object) {
+            self.add_unread(&object, finding);
+            return Ok(());
+        }
+        self.objects.insert(at, Object::of(&object, finding));
         if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
             metadata.insert("namespace".to_owned(), finding.namespace.as_str().into());
         }
@@ -130,13 +182,28 @@ impl Input {
             (_, kind) if group.ends_with(CONSUL_GROUP) => {
                 finding.note(Outcome::Unsupported, format!("Lictor does not implement {kind} of {api_version}"));
             }
-            _ => self.workloads.extend(pod_of(&object).transpose()?.map(|pod| {
-                let annotations = object["metadata"]["annotations"].as_object().into_iter().flatten();
-                let own_annotations = annotations.map(|(key, _)| key.clone()).collect();
-                Workload { at, namespace: finding.namespace.clone(), pod, own_annotations }
-            })),
+            (GATEWAY_API_GROUP, "ReferencePolicy") => {
+                finding.note(Outcome::Unsupported, "grants nothing: change it to a ReferenceGrant of version v1beta1");
+            }
+            ("apiextensions.k8s.io", _) => self.definitions.push((at, typed(&object["metadata"])?)),
+            _ => match pod_of(&object).transpose()? {
+                Some(pod) => {
+                    let annotations = object["metadata"]["annotations"].as_object().into_iter().flatten();
+                    let own_annotations = annotations.map(|(key, _)| key.clone()).collect();
+                    self.workloads.push(Workload { at, namespace: finding.namespace.clone(), pod, own_annotations });
+                }
+                None => self.add_unread(&object, finding),
+            },
         }
         Ok(())
+    }
+
+    fn add_unread(&mut self, document: &Value, finding: &mut Finding) {
+        match unread::review(document, &finding.source, &self.sources) {
+            Some(Unread::Blocking(message)) => finding.note(Outcome::Refused, message),
+            Some(Unread::Skipped(line)) => drop(self.skipped.insert(line)),
+            None => {}
+        }
     }
 }
 

@@ -1,18 +1,22 @@
 //! What the servers of one datacenter would store once the manifests are applied. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Decision, Profile};
+use lictor_peering::mesh::{target_datacenter, target_peer};
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespaced::split;
 use serde_json::Value;
 
 use super::input::Input;
-use crate::controllers::policy::enforcement::not_implemented;
+use super::{Finding, Outcome};
 use crate::controllers::policy::resource::Resource;
 use crate::controllers::policy::{protocols, wildcards};
 use crate::webhook::injector::Observed;
+
+pub(super) const ALLOW_FIX: &str =
+    "add a ServiceIntentions, or set spec.acl.defaultIntention: allow in the ConsulDatacenter";
 
 /// The claims and config entries of a datacenter. All names are mesh names.
 pub(super) struct Mesh<'a> {
@@ -39,7 +43,7 @@ impl<'a> Mesh<'a> {
 
     /// What has no effect in an accepted resource.
     pub(super) fn warnings(&self, resource: &Resource, input: &Input) -> Vec<String> {
-        let mut warnings = Vec::from_iter(not_implemented(resource).map(|problem| problem.message));
+        let mut warnings = self.denied_by_gateway(resource);
         let service = &resource.target;
         let field = resource.desired.as_ref().ok().and_then(|desired| desired.http_field.as_ref());
         if let Some(field) = field.filter(|_| resource.kind != Kind::ServiceResolver && !self.is_http(resource, input))
@@ -51,6 +55,66 @@ impl<'a> Mesh<'a> {
             warnings.push(format!("spec.mutualTLSMode: {fix}; the servers reject the entry without it"));
         }
         warnings
+    }
+
+    /// The services of an ingress or terminating gateway to which no intention opens the way.
+    fn denied_by_gateway(&self, resource: &Resource) -> Vec<String> {
+        let gateway = &resource.target;
+        let Some(body) = self.entries.get(&(resource.kind, gateway.clone())) else { return Vec::new() };
+        let lists = body["Listeners"].as_array().into_iter().flatten().chain([body]);
+        let services = lists.filter_map(|it| it["Services"].as_array()).flatten().filter_map(|it| it["Name"].as_str());
+        let warning = |service: &str| {
+            let caller = match resource.kind {
+                Kind::IngressGateway if service == WILDCARD && self.mentions(gateway) => return None,
+                Kind::IngressGateway if self.denies_by_default(gateway, service) => format!("{gateway:?}"),
+                Kind::TerminatingGateway if service != WILDCARD && self.denies_all_by_default(service) => {
+                    "anyone".to_owned()
+                }
+                _ => return None,
+            };
+            Some(format!("no intention allows {caller} to call {service:?}, so the calls are denied: {ALLOW_FIX}"))
+        };
+        services.collect::<BTreeSet<_>>().into_iter().filter_map(warning).collect()
+    }
+
+    /// The datacenters to which a resolver sends calls, with a peer as its [`target_datacenter`].
+    pub(super) fn remote_targets(&self, resource: &Resource) -> BTreeSet<String> {
+        let body = self.entries.get(&(resource.kind, resource.target.clone())).unwrap_or(&Value::Null);
+        let failovers = || body["Failover"].as_object().into_iter().flat_map(|it| it.values());
+        let targets = failovers().filter_map(|it| it["Targets"].as_array()).flatten().chain([&body["Redirect"]]);
+        let text = |value: &Value| value.as_str().filter(|it| !it.is_empty()).map(str::to_owned);
+        let listed = failovers().filter_map(|it| it["Datacenters"].as_array()).flatten().filter_map(text);
+        let place = |it: &Value| text(&it["Peer"]).map(|it| target_datacenter(&it)).or_else(|| text(&it["Datacenter"]));
+        targets.filter_map(place).chain(listed).collect()
+    }
+
+    /// Notes what the calls of `subject` to another datacenter, or to a peer, need.
+    pub(super) fn review_remote(&self, subject: &str, datacenter: &str, input: &Input, finding: &mut Finding) {
+        let spec = &self.datacenter.spec;
+        if let Some(peer) = target_peer(datacenter) {
+            let mut peerings =
+                input.objects.values().filter(|it| matches!(&*it.kind, "PeeringAcceptor" | "PeeringDialer"));
+            let (result, fix) = match peerings.any(|it| it.name == peer) {
+                true => (
+                    Outcome::Warning,
+                    "establish the peering again with a new token, since Consul's does not carry over",
+                ),
+                false => {
+                    (Outcome::Unsupported, "the calls fail without a PeeringAcceptor or PeeringDialer of that name")
+                }
+            };
+            return finding.note(result, format!("{subject} leads to the peer {peer:?}: {fix}"));
+        }
+        // A secondary does not list the other secondaries.
+        let is_federated = spec.federation.primary.is_some()
+            || spec.federation.secondaries.iter().any(|it| it.datacenter == datacenter);
+        if datacenter != spec.datacenter && !is_federated {
+            let message = format!(
+                "{subject} leads to the datacenter {datacenter:?}, which must run Lictor and be in spec.federation; set \
+                 spec.gateways.mesh.federation unless its pods are routable"
+            );
+            finding.note(Outcome::Warning, message);
+        }
     }
 
     /// Whether the service accepts connections without mTLS.

@@ -31,7 +31,13 @@ impl Report {
                 lines.extend(messages.iter().map(|message| format!("{:<12}   {message}", "")));
             }
         }
-        lines.push(format!("{}, not in the mesh: {}", counts.join(", "), self.unaffected));
+        lines.extend(self.skipped.iter().map(|line| format!("{:<12} {line}", "skipped")));
+        lines.push(format!(
+            "{}, not in the mesh: {}, skipped: {}",
+            counts.join(", "),
+            self.unaffected,
+            self.skipped.len()
+        ));
         lines
     }
 }

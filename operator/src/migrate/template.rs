@@ -21,7 +21,8 @@ const WORKLOADS: [(&str, &str); 9] = [
 
 /// The pod that `object` is or would create, as far as injection reads it. `None` for a kind without pods.
 pub fn pod_of(object: &Value) -> Option<Result<Pod, serde_json::Error>> {
-    let (kind, path) = WORKLOADS.iter().find(|(kind, _)| object["kind"] == *kind)?;
+    let custom = || object.pointer("/spec/template/spec/containers").map(|_| &("", "/spec/template"));
+    let (kind, path) = WORKLOADS.iter().find(|(kind, _)| object["kind"] == *kind).or_else(custom)?;
     let mut pod = pod(object.pointer(path).filter(|template| template.is_object())?.clone());
     if let (Ok(pod), "Job" | "CronJob") = (&mut pod, *kind) {
         // The injector names a Job's pod differently.

@@ -1,7 +1,10 @@
 //! Reports on manifests as consul-k8s users write them.
 
+mod verdicts;
+
 use super::Outcome::{self, Refused, Unsupported, Warning, Works};
-use super::{Report, check, parse};
+use super::sources::parse_with;
+use super::{Report, check};
 
 const UPSTREAM: &str = "consul.hashicorp.com/connect-service-upstreams: 'api:9090'";
 const SHOP: &str = r#"
@@ -32,7 +35,7 @@ spec: {destination: {name: storefront}, sources: [{name: "*", action: allow}]}
 "#;
 
 fn report(string: &str) -> Report {
-    check(parse("all.yaml", string.as_bytes()), "shop")
+    check(parse_with("all.yaml", string.as_bytes(), |_| true), "shop")
 }
 
 fn cron_job(namespace: &str, annotations: &str) -> String {
@@ -89,7 +92,7 @@ fn assert_worst(string: &str, result: Outcome, message: &str) {
 fn manifests_of_consul_k8s_work_under_the_assumed_datacenter() {
     let windows = format!("\u{feff}{}", SHOP.replace('\n', "\r\n"));
     for string in [SHOP, &windows] {
-        let Report { assumes_datacenter, findings, unaffected } = report(string);
+        let Report { assumes_datacenter, findings, unaffected, .. } = report(string);
         let results: Vec<_> = findings.iter().map(|it| (it.result, &*it.namespace, &*it.name)).collect();
         assert_eq!(results, [(Works, "shop", "web"), (Works, "blog", "storefront")], "{findings:?}");
         assert_eq!(findings[0].messages, ["joins the mesh as storefront, with transparent mode"]);
@@ -119,7 +122,6 @@ fn each_problem_is_reported_with_its_cause() {
         (cron_job("shop", "consul.hashicorp.com/transparent-proxy: true"), Refused, "cannot be read"),
         (cron_job("shop", "") + &cron_job("blog", ""), Warning, "report-blog"),
         (resource("ServiceDefaults", "{protocol: ftp}"), Refused, "spec.protocol"),
-        (resource("ServiceDefaults", "{rateLimits: {instanceLevel: {requestsPerSecond: 1}}}"), Warning, "rateLimits"),
         (resource("ServiceResolver", "{redirect: {samenessGroup: a}}"), Unsupported, "Consul Enterprise"),
         (resource("SamenessGroup", "{}"), Unsupported, "SamenessGroup"),
         (router.clone(), Warning, "an HTTP protocol"),
@@ -186,7 +188,7 @@ fn upstream_without_an_intention_is_a_warning() {
 
 #[test]
 fn service_that_no_transparent_caller_may_call_is_a_warning() {
-    let pair = meshed("web", "", "") + &meshed("api", "", "") + &service("ClusterIP", 8080);
+    let pair = meshed("web", "", "") + &meshed("api", "", "{containerPort: 8080}") + &service("ClusterIP", 8080);
     let intentions =
         |source: &str| resource("ServiceIntentions", &format!("{{destination: {{name: api}}, sources: [{source}]}}"));
     for uncovered in [String::new(), intentions("{name: batch, action: deny}")] {

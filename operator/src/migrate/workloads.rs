@@ -6,9 +6,9 @@ use kube::ResourceExt;
 use lictor_crds::v1alpha1::Redirect;
 
 use super::input::{Input, Workload};
-use super::mesh::Mesh;
+use super::mesh::{ALLOW_FIX, Mesh};
 use super::{Finding, Outcome, gateways};
-use crate::k8s::cache::CachedNamespace;
+use crate::k8s::cache::{CachedNamespace, CachedService};
 use crate::k8s::labels::{SIDECAR, WARNINGS};
 use crate::k8s::names::{FIELD_MANAGER, MANAGED_BY};
 use crate::k8s::pod_spec::all_containers;
@@ -20,7 +20,6 @@ const INJECT: &str = "lictor.dev/inject";
 const PREFIXES: [&str; 2] = ["consul.hashicorp.com/", "lictor.dev/"];
 /// Marks the gateway pods of consul-k8s' chart, which decline injection.
 const GATEWAY_KIND: &str = "consul.hashicorp.com/gateway-kind";
-const ALLOW_FIX: &str = "add a ServiceIntentions, or set spec.acl.defaultIntention: allow in the ConsulDatacenter";
 
 /// The injector's decision on a workload.
 struct Admission {
@@ -28,15 +27,22 @@ struct Admission {
     /// The position of the mesh that it joins.
     mesh: Option<usize>,
     upstreams: Vec<String>,
+    placed_upstreams: Vec<(String, String)>,
 }
 
 /// A workload that gets a sidecar.
-struct Member<'a> {
+pub(super) struct Member<'a> {
     workload: &'a Workload,
     mesh: usize,
-    services: Vec<String>,
+    pub services: Vec<String>,
     upstreams: Vec<String>,
     is_transparent: bool,
+}
+
+impl Member<'_> {
+    pub(super) fn is_behind(&self, service: &CachedService) -> bool {
+        service.namespace == self.workload.namespace && service.selects(self.workload.pod.labels())
+    }
 }
 
 /// Gives each name to the first namespace that uses it, as the first login does.
@@ -50,11 +56,11 @@ pub(super) fn claim_names(input: &Input, meshes: &mut [Mesh<'_>]) {
     }
 }
 
-/// Notes what happens to each workload.
-pub(super) fn review(input: &Input, meshes: &[Mesh<'_>], findings: &mut [Finding]) {
+/// Notes what happens to each workload, and returns those that get a sidecar.
+pub(super) fn review<'a>(input: &'a Input, meshes: &[Mesh<'_>], findings: &mut [Finding]) -> Vec<Member<'a>> {
     let (mut members, mut outsiders) = (Vec::new(), Vec::new());
     for workload in &input.workloads {
-        let Admission { review, mesh, upstreams } =
+        let Admission { review, mesh, upstreams, placed_upstreams } =
             admit(input, meshes, workload, &input.namespace(&workload.namespace));
         let finding = &mut findings[workload.at];
         match review.verdict {
@@ -75,13 +81,18 @@ pub(super) fn review(input: &Input, meshes: &[Mesh<'_>], findings: &mut [Finding
                 members.extend(mesh.map(|mesh| Member { workload, mesh, services, upstreams, is_transparent }));
             }
         }
+        if let Some(mesh) = mesh {
+            for (name, datacenter) in placed_upstreams {
+                meshes[mesh].review_remote(&format!("the upstream {name:?}"), &datacenter, input, finding);
+            }
+        }
         review.warnings.into_iter().for_each(|warning| finding.note(Outcome::Warning, warning));
     }
     let called = members.iter().flat_map(|it| it.upstreams.iter().map(|name| (it.mesh, name.as_str()))).collect();
     for member in &members {
         let mesh = &meshes[member.mesh];
         let unreachable = unreachable_services(input, mesh, member, &members, &called);
-        for warning in denied_upstreams(mesh, member).chain(unreachable) {
+        for warning in denied_upstreams(mesh, member).chain(unreachable).chain(behind_ingress(input, mesh, member)) {
             findings[member.workload.at].note(Outcome::Warning, warning);
         }
     }
@@ -90,6 +101,7 @@ pub(super) fn review(input: &Input, meshes: &[Mesh<'_>], findings: &mut [Finding
             findings[workload.at].note(Outcome::Warning, warning);
         }
     }
+    members
 }
 
 /// A bare pod of a cluster has the sidecar that a template only requests.
@@ -109,7 +121,12 @@ fn admit(input: &Input, meshes: &[Mesh<'_>], workload: &Workload, namespace: &Ca
         let is_permissive = services.iter().all(|service| mesh.is_permissive(service));
         decision = review_with(&workload.pod, &context, &Observed { is_permissive, ..mesh.observed.clone() });
     }
-    Admission { review: decision.review, mesh: position, upstreams: decision.upstreams }
+    Admission {
+        review: decision.review,
+        mesh: position,
+        upstreams: decision.upstreams,
+        placed_upstreams: decision.placed_upstreams,
+    }
 }
 
 /// The intentions of an upstream that is not in the input may not be in it either.
@@ -134,8 +151,9 @@ fn unreachable_services(
     members: &[Member<'_>],
     called: &BTreeSet<(usize, &str)>,
 ) -> Vec<String> {
-    let Workload { namespace, pod, .. } = member.workload;
-    let has_service = input.services_in(namespace).iter().any(|it| !it.ports.is_empty() && it.selects(pod.labels()));
+    let mut services = input.services_in(&member.workload.namespace).iter();
+    let has_service =
+        services.any(|it| !it.ports.is_empty() && member.is_behind(it) && serves(input, member, members, it));
     let is_caller = |it: &Member<'_>| it.is_transparent && it.mesh == member.mesh && it.services != member.services;
     if !has_service || !members.iter().any(is_caller) {
         return Vec::new();
@@ -143,6 +161,31 @@ fn unreachable_services(
     let is_denied = |it: &&String| !called.contains(&(member.mesh, it.as_str())) && mesh.denies_all_by_default(it);
     let warning = |service| format!("no intention allows a call to {service:?}, so all are denied: {ALLOW_FIX}");
     member.services.iter().filter(is_denied).map(warning).collect()
+}
+
+/// consul-k8s needs a Service even for a pure client, such as a load generator.
+fn serves(input: &Input, member: &Member<'_>, members: &[Member<'_>], service: &CachedService) -> bool {
+    let Workload { pod, at, .. } = member.workload;
+    let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let mut others = members.iter().filter(|it| it.workload.at != *at);
+    containers.any(|it| it.ports.as_ref().is_some_and(|ports| !ports.is_empty()) || it.readiness_probe.is_some())
+        || pod.annotations().keys().any(|key| key.ends_with("/connect-service-port"))
+        || others.any(|it| input.objects[&it.workload.at].words.contains(&service.name))
+}
+
+fn behind_ingress(input: &Input, mesh: &Mesh<'_>, member: &Member<'_>) -> Option<String> {
+    let Workload { namespace, pod, .. } = member.workload;
+    let has_open_ports = pod.annotations().keys().any(|key| key.ends_with("/transparent-proxy-exclude-inbound-ports"));
+    if !member.is_transparent || has_open_ports || member.services.iter().all(|it| mesh.is_permissive(it)) {
+        return None;
+    }
+    let services = || input.services_in(namespace).iter().filter(|it| member.is_behind(it));
+    let mut ingresses = input.objects.values().filter(|it| it.kind == "Ingress" && it.namespace == *namespace);
+    let ingress = ingresses.find(|ingress| services().any(|it| ingress.words.contains(&it.name)))?;
+    Some(format!(
+        "resets the calls of the Ingress {}, unless its controller has a sidecar and an intention",
+        ingress.name
+    ))
 }
 
 /// Warns about a workload that seems to rely on consul-k8s' `connectInject.default`.

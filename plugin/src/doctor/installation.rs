@@ -28,7 +28,11 @@ pub(super) async fn definitions(cluster: &Cluster) -> Result<Vec<Check>> {
     };
     let ours = lictor_crds::files().into_iter().map(|(_, yaml)| serde_saphyr::from_str::<Value>(&yaml));
     let ours: Vec<Value> = ours.collect::<Result<_, _>>().map_err(Error::during("parse the built-in CRDs"))?;
-    Ok(vec![compare(&try_join_all(ours.into_iter().map(read)).await?)])
+    let mut checks = vec![compare(&try_join_all(ours.into_iter().map(read)).await?)];
+    let all = api.list_metadata(&ListParams::default()).await.map_err(Error::during("list the CRDs"))?;
+    let owned = lictor_operator::migrate::owned_definitions(all.iter().map(|it| &it.metadata));
+    checks.extend(owned.into_iter().map(|it| Check::warning("crds", it, "follow \"Remove consul-k8s\" in the manual")));
+    Ok(checks)
 }
 
 pub(super) fn definition_api(cluster: &Cluster) -> Api<DynamicObject> {

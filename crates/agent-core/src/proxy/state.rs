@@ -398,7 +398,8 @@ pub(super) fn of_node(node: &NodeName, here: &str) -> WatchSpec {
 
 #[cfg(test)]
 mod tests {
-    use lictor_types::ConfigEntry;
+    use lictor_types::query::ServiceQuery;
+    use lictor_types::{ConfigEntry, Selection};
     use serde_json::json;
 
     use super::*;

@@ -20,9 +20,9 @@ use crate::k8s::cluster::GatewaySettings;
 use crate::k8s::error::brief;
 
 /// The versions whose fields the model reads, newest first.
-const GATEWAY_API_VERSIONS: [&str; 4] = ["v1", "v1beta1", "v1alpha3", "v1alpha2"];
+pub(crate) const GATEWAY_API_VERSIONS: [&str; 4] = ["v1", "v1beta1", "v1alpha3", "v1alpha2"];
 /// The group of Gateway API. The kinds of all other groups have one version.
-const GATEWAY_API_GROUP: &str = "gateway.networking.k8s.io";
+pub(crate) const GATEWAY_API_GROUP: &str = "gateway.networking.k8s.io";
 /// An annotation that repeats the entire object.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// Between the searches for a served version. A new CRD serves none for a moment.

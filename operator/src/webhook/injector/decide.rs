@@ -87,6 +87,8 @@ pub(crate) struct Decision<'a> {
     pub datacenter: Option<&'a ConsulDatacenter>,
     /// The mesh names of the upstreams in that datacenter, without prepared queries.
     pub upstreams: Vec<String>,
+    /// The upstreams that name a datacenter or a peer, with that name.
+    pub placed_upstreams: Vec<(String, String)>,
     /// Whether the pod has callers that only a permissive service accepts.
     pub is_exposed: bool,
 }
@@ -150,6 +152,7 @@ pub(crate) fn review_with<'a>(pod: &'a Pod, context: &AdmissionContext<'a>, obse
         review: Review { verdict, warnings, patch, awaits_service: false },
         datacenter: None,
         upstreams: Vec::new(),
+        placed_upstreams: Vec::new(),
         is_exposed: false,
     };
     let mut annotations = Annotations::new(pod.annotations());
@@ -175,6 +178,11 @@ pub(crate) fn review_with<'a>(pod: &'a Pod, context: &AdmissionContext<'a>, obse
         review: Review { verdict, warnings, patch, awaits_service: injection.services.awaits_service && !is_job(pod) },
         datacenter: Some(injection.datacenter),
         upstreams: upstreams.map(|upstream| upstream.name.clone()).collect(),
+        placed_upstreams: injection
+            .upstreams
+            .iter()
+            .filter_map(|it| Some((it.name.clone(), it.datacenter.clone()?)))
+            .collect(),
         is_exposed: !injection.exposures.is_empty(),
     }
 }

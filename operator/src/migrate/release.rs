@@ -1,0 +1,112 @@
+//! Finds what depends on the objects of consul-k8s' Helm release. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde_json::Value;
+
+use super::input::{Input, Object, Workload};
+use super::{Finding, Outcome};
+use crate::k8s::pod_spec::all_containers;
+
+/// The label `chart` of the release's objects.
+pub(super) const CHART: &str = "consul-helm";
+const EXPOSE: &str = "list the name in spec.expose.aliases of the ConsulDatacenter, set spec.expose.http for port 8500, \
+                      and give the client an ACL token";
+/// How the names of the release's objects end, with their kind and their replacement.
+const OBJECTS: [(&str, &str, &str); 9] = [
+    ("consul-server", "Service", EXPOSE),
+    ("consul-ui", "Service", EXPOSE),
+    ("consul-expose-servers", "Service", EXPOSE),
+    ("consul-dns", "Service", "set spec.dns.enabled in the ConsulDatacenter, and use its Service NAME-dns"),
+    ("consul-server-cert", "Secret", "use a certificate of your own"),
+    ("consul-ca-cert", "Secret", "use status.serverCa of the ConsulDatacenter"),
+    ("consul-ca-key", "Secret", "use a CA of your own"),
+    ("consul-bootstrap-acl-token", "Secret", "create a ConsulACLToken"),
+    ("consul-gossip-encryption-key", "Secret", "see \"Join a machine\" in the manual"),
+];
+
+/// A warning for each release of consul-k8s whose uninstall would delete some of these CRDs.
+pub fn owned_definitions<'a>(definitions: impl IntoIterator<Item = &'a ObjectMeta>) -> Vec<String> {
+    let release_of = |definition: &ObjectMeta| {
+        definition.labels.as_ref()?.get("chart").filter(|it| *it == CHART)?;
+        definition.annotations.as_ref()?.get("meta.helm.sh/release-name").cloned()
+    };
+    let mut groups: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    for definition in definitions {
+        if let Some(release) = release_of(definition) {
+            let name = definition.name.as_deref().and_then(|name| name.split_once('.'));
+            groups.entry(release).or_default().extend(name.map(|(_, group)| group));
+        }
+    }
+    let warning = |(release, groups): (String, BTreeSet<&str>)| {
+        format!(
+            "the Helm release {release} owns CRDs of {}: uninstalling it deletes all their resources, and a Gateway's load \
+             balancer with it",
+            Vec::from_iter(groups).join(" and ")
+        )
+    };
+    groups.into_iter().map(warning).collect()
+}
+
+/// The words in the strings of `value` that could be the name of an object.
+pub(super) fn words(value: &Value, found: &mut BTreeSet<String>) {
+    match value {
+        Value::String(text) => {
+            let words = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '-');
+            found.extend(words.filter(|it| (1..=63).contains(&it.len())).map(str::to_owned));
+        }
+        Value::Array(items) => items.iter().for_each(|it| words(it, found)),
+        Value::Object(fields) => {
+            let is_content = |key: &str| !matches!(key, "metadata" | "status" | "selector" | "image");
+            fields.iter().filter(|(key, _)| is_content(key)).for_each(|(_, it)| words(it, found));
+        }
+        _ => {}
+    }
+}
+
+pub(super) fn review(input: &Input, findings: &mut [Finding]) {
+    for (at, object) in input.objects.iter().filter(|(_, it)| !it.is_generated) {
+        for word in &object.words {
+            if let Some((_, kind, fix)) = OBJECTS.iter().find(|(end, ..)| word.ends_with(end))
+                && !is_provided(input, kind, word, object)
+            {
+                findings[*at].note(Outcome::Warning, format!("names the {kind} {word} of consul-k8s' chart: {fix}"));
+            }
+        }
+    }
+    for workload in input.workloads.iter().filter(|it| calls_node_agent(it, &input.objects[&it.at])) {
+        let message = "calls a Consul agent on its node, where none runs: use 127.0.0.1:8500 in a pod with a sidecar, or \
+                       the Service of spec.expose";
+        findings[workload.at].note(Outcome::Warning, message);
+    }
+    // One finding stands for the dozens of CRDs.
+    if let Some((at, _)) = input.definitions.iter().find(|(_, it)| !owned_definitions([it]).is_empty()) {
+        for warning in owned_definitions(input.definitions.iter().map(|(_, it)| it)) {
+            findings[*at].note(Outcome::Warning, format!("{warning}; follow \"Remove consul-k8s\" in the manual"));
+        }
+    }
+}
+
+fn is_provided(input: &Input, kind: &str, name: &String, user: &Object) -> bool {
+    let mut exposed = input.snapshot.datacenters.iter().map(|it| &it.spec.expose);
+    exposed.any(|it| it.aliases.contains(name) && (it.http || !user.words.contains("8500")))
+        || input.objects.values().any(|it| it.kind == kind && it.name == *name && !it.is_generated)
+}
+
+fn calls_node_agent(workload: &Workload, object: &Object) -> bool {
+    let variables = || workload.pod.spec.iter().flat_map(all_containers).flat_map(|it| it.env.iter().flatten());
+    let is_consul = |name: &str| name.to_ascii_uppercase().contains("CONSUL");
+    let mut of_node = variables().filter(|variable| {
+        let field = variable.value_from.as_ref().and_then(|it| it.field_ref.as_ref());
+        field.is_some_and(|it| matches!(&*it.field_path, "status.hostIP" | "spec.nodeName"))
+    });
+    let spec = serde_json::json!(workload.pod.spec).to_string();
+    !object.is_generated
+        && of_node.any(|node| {
+            let is_passed_on = |value: &String| value.contains(&node.name);
+            is_consul(&node.name)
+                || ["):850", "}:850", ":850"].iter().any(|port| spec.contains(&format!("{}{port}", node.name)))
+                || variables().any(|it| is_consul(&it.name) && it.value.as_ref().is_some_and(is_passed_on))
+        })
+}
