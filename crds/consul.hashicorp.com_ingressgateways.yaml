@@ -212,7 +212,9 @@ spec:
                       description: TLS of this listener.
                       properties:
                         cipherSuites:
-                          description: Cipher suites for TLS 1.2 and earlier. Stored, but sidecars do not act on it.
+                          description: >-
+                            Cipher suites for TLS 1.2. The built-in proxy has only those with ECDHE and
+                            AEAD.
                           items:
                             type: string
                           type: array
@@ -244,7 +246,9 @@ spec:
                 description: TLS of all listeners.
                 properties:
                   cipherSuites:
-                    description: Cipher suites for TLS 1.2 and earlier. Stored, but sidecars do not act on it.
+                    description: >-
+                      Cipher suites for TLS 1.2. The built-in proxy has only those with ECDHE and
+                      AEAD.
                     items:
                       type: string
                     type: array

@@ -64,9 +64,7 @@ spec:
                     type: integer
                 type: object
               envoyExtensions:
-                description: >-
-                  Extensions for Envoy proxies on machines. Stored, but sidecars do not act on
-                  it. Admin namespaces only.
+                description: Envoy's extensions. Sidecars apply `builtin/ext-authz`. Admin namespaces only.
                 items:
                   properties:
                     arguments:
@@ -77,7 +75,7 @@ spec:
                       description: Name of the extension.
                       type: string
                     required:
-                      description: Fails the configuration if the extension cannot be applied.
+                      description: Denies the traffic if the extension cannot be applied.
                       type: boolean
                   type: object
                 type: array
@@ -108,6 +106,38 @@ spec:
                       type: object
                     type: array
                 type: object
+              externalAuth:
+                description: A service that must allow each inbound request, after the intentions.
+                properties:
+                  localPort:
+                    description: "Instead of `service`: the port of an authorizer in the same pod."
+                    type: integer
+                  namespace:
+                    description: "Under `inject.naming: Namespaced`, the service's Kubernetes namespace, or `service.consul` for a name without one. Under any other naming, only `default` and `*` are accepted."
+                    type: string
+                  pathPrefix:
+                    description: Precedes the request's path in an HTTP call.
+                    type: string
+                  protocol:
+                    description: "`grpc` is Envoy's `ext_authz` protocol. The default is `http`, where 200 allows. One of `http`, `grpc`."
+                    type: string
+                  requestHeaders:
+                    description: Headers that an HTTP authorizer receives, beside `Host` and `Authorization`.
+                    items:
+                      type: string
+                    type: array
+                  responseHeaders:
+                    description: Headers of its response that replace the request's.
+                    items:
+                      type: string
+                    type: array
+                  service:
+                    description: The authorizer, a mesh service. An intention must allow this service to call it.
+                    type: string
+                  timeout:
+                    description: Limit for one decision. The default is 1 s.
+                    type: string
+                type: object
               externalSNI:
                 description: TLS server name of a service outside the mesh.
                 type: string
@@ -121,7 +151,7 @@ spec:
                 description: Maximum concurrent inbound connections of each instance.
                 type: integer
               maxRequestHeadersKB:
-                description: Maximum size of a request's headers. Not implemented.
+                description: Maximum size of a request's headers.
                 type: integer
               meshGateway:
                 description: Use of mesh gateways between datacenters.
@@ -142,7 +172,7 @@ spec:
                   defaults to that of the Service port. One of `tcp`, `http`, `http2`, `grpc`.
                 type: string
               rateLimits:
-                description: Inbound rate limits. Stored, but sidecars do not act on it.
+                description: Inbound rate limits.
                 properties:
                   instanceLevel:
                     description: Limits of each instance.

@@ -3,7 +3,7 @@
 pub(crate) mod address_table;
 mod backup;
 pub(crate) mod catalog_sync;
-mod datacenter;
+pub(crate) mod datacenter;
 pub(crate) mod gateways;
 mod kv;
 pub(crate) mod lookup;

@@ -15,6 +15,7 @@ mod template;
 #[cfg(test)]
 mod tests;
 mod unread;
+mod values;
 mod workloads;
 
 use std::path::PathBuf;
@@ -30,6 +31,8 @@ pub use release::owned_definitions;
 pub use sources::read_documents;
 pub use sources::{parse, read_files, read_paths};
 pub use template::pod_of;
+#[doc(hidden)]
+pub use values::{Replacement, values};
 
 /// One Kubernetes object, or a file that could not be parsed.
 #[derive(Clone, Debug)]

@@ -90,7 +90,9 @@ spec:
                     description: For inbound connections.
                     properties:
                       cipherSuites:
-                        description: Cipher suites for TLS 1.2 and earlier. Stored, but sidecars do not act on it.
+                        description: >-
+                          Cipher suites for TLS 1.2. The built-in proxy has only those with ECDHE and
+                          AEAD.
                         items:
                           type: string
                         type: array
@@ -105,7 +107,9 @@ spec:
                     description: For outbound connections.
                     properties:
                       cipherSuites:
-                        description: Cipher suites for TLS 1.2 and earlier. Stored, but sidecars do not act on it.
+                        description: >-
+                          Cipher suites for TLS 1.2. The built-in proxy has only those with ECDHE and
+                          AEAD.
                         items:
                           type: string
                         type: array

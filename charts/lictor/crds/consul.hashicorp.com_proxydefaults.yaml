@@ -73,9 +73,7 @@ spec:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               envoyExtensions:
-                description: >-
-                  Extensions for Envoy proxies on machines. Stored, but sidecars do not act on
-                  it. Admin namespaces only.
+                description: Envoy's extensions. Sidecars apply `builtin/ext-authz`. Admin namespaces only.
                 items:
                   properties:
                     arguments:
@@ -86,7 +84,7 @@ spec:
                       description: Name of the extension.
                       type: string
                     required:
-                      description: Fails the configuration if the extension cannot be applied.
+                      description: Denies the traffic if the extension cannot be applied.
                       type: boolean
                   type: object
                 type: array

@@ -20,6 +20,11 @@ pub(crate) enum MigrateCommand {
     ///
     /// Changes nothing. Exits with 2 if an object is refused or unsupported.
     Check(CheckFlags),
+    /// Convert the Helm values of consul-k8s to those of Lictor's chart
+    ///
+    /// Prints a values file that includes the ConsulDatacenter. Its comments name each key without a replacement. Exits
+    /// with 2 if one is refused or unsupported.
+    Values(ValuesFlags),
     /// Peer with a running Consul, so that services can move one at a time
     ///
     /// Prints its plan, and changes nothing without -yes. Exits with 2 if you must do something first.
@@ -41,6 +46,17 @@ pub(crate) struct CheckFlags {
     output: Format,
 }
 
+/// Flags of `lictor migrate values`.
+#[derive(Args)]
+pub(crate) struct ValuesFlags {
+    /// A values file, a Flux HelmRelease, an Argo CD Application, or "-" for stdin. Repeatable; later values win.
+    #[arg(short, long, value_name = "PATH", required = true)]
+    filename: Vec<PathBuf>,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value = "text")]
+    output: Format,
+}
+
 #[derive(Clone, Copy, ValueEnum)]
 enum Format {
     Text,
@@ -50,8 +66,23 @@ enum Format {
 pub(super) fn run(command: MigrateCommand) -> Result<Output, Failure> {
     match command {
         MigrateCommand::Check(flags) => check(flags),
+        MigrateCommand::Values(flags) => values(&flags),
         MigrateCommand::Peer(flags) => run_here(peer::run(*flags)),
     }
+}
+
+fn values(flags: &ValuesFlags) -> Result<Output, Failure> {
+    let documents = match migrate::read_documents(&flags.filename) {
+        // The conversion says what it looks for.
+        Err(migrate::ReadError::Empty) => Vec::new(),
+        read => read.map_err(|error| Failure::of(&error))?,
+    };
+    let replacement = migrate::values(&documents).map_err(Failure::new)?;
+    let output = match flags.output {
+        Format::Text => Output::lines(replacement.lines()),
+        Format::Json => Output::json(&replacement, 2)?,
+    };
+    Ok(output.with_code(if replacement.is_blocked() { 2 } else { 0 }))
 }
 
 fn check(flags: CheckFlags) -> Result<Output, Failure> {

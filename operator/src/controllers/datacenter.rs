@@ -48,6 +48,7 @@ use kube::{Api, Client, Resource};
 use lictor_crds::v1alpha1::{ConsulDatacenter, StatePhase};
 use lictor_runtime::{Backoff, Clock, Rng};
 
+pub(crate) use build::check as check_spec;
 pub(crate) use federation::read_replication_token;
 pub(crate) use reconcile_cache::ReconcileCache;
 

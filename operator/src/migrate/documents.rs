@@ -12,6 +12,9 @@ pub(super) struct Documents {
 
 /// Parses YAML documents, or a sequence of JSON values. The error quotes no value: the file may hold a Secret.
 pub(super) fn parse(content: &str) -> Result<Documents, String> {
+    // What `helm get values` prints for a release without any.
+    let content =
+        if content.split_whitespace().eq(["USER-SUPPLIED", "VALUES:", "null"]) { "global: {}" } else { content };
     let parse_yaml = |duplicates| serde_saphyr::from_multiple_with_options(content, options(content, duplicates));
     let error = match parse_yaml(DuplicateKeyPolicy::Error) {
         Ok(values) => return Ok(Documents { values, warning: None }),

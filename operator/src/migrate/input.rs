@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 
 use super::sources::is_object;
 use super::unread::{self, Unread};
+use super::values::{self, Layer};
+use super::workloads::INJECT;
 use super::{Finding, Manifest, Outcome, pod_of, release};
 use crate::controllers::gateways::GATEWAY_API_GROUP;
 use crate::controllers::policy::resource::Resource;
@@ -20,6 +22,9 @@ use crate::k8s::cache::{CachedNamespace, CachedService};
 use crate::k8s::json::typed;
 use crate::k8s::labels::parse_bool;
 use crate::k8s::names::{FIELD_MANAGER, MANAGED_BY};
+
+/// The API server gives every namespace this label.
+pub(super) const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// What the manifests define. Each `usize` is the position of the object's finding.
 #[derive(Default)]
@@ -40,6 +45,10 @@ pub(super) struct Input {
     /// What is not checked, each with the reason.
     pub skipped: BTreeSet<String>,
     sources: Vec<String>,
+    /// The Helm values of consul-k8s.
+    layers: Vec<(usize, Layer)>,
+    /// Whether there is a Kubernetes object, beside which values may be another chart's.
+    has_objects: bool,
 }
 
 /// What is kept of an object of any kind.
@@ -85,6 +94,7 @@ impl Input {
         let (mut input, mut findings) = (Self::default(), Vec::new());
         input.sources = manifests.iter().map(|it| it.source.clone()).collect();
         input.sources.dedup();
+        input.has_objects = manifests.iter().any(|it| it.object().is_ok_and(is_object));
         if input.sources == [""] {
             input.skipped.insert("ConfigMaps and Helm values: check them with -f".to_owned());
         }
@@ -94,6 +104,12 @@ impl Input {
         for (_, resource) in input.resources.values() {
             input.snapshot.kinds.entry(resource.kind).or_default().resources.push(resource.clone());
         }
+        for name in findings.iter().map(|it| &it.namespace).filter(|it| !it.is_empty()).collect::<BTreeSet<_>>() {
+            let mut namespace = input.namespace(name);
+            namespace.labels.insert(NAME_LABEL.to_owned(), name.clone());
+            input.snapshot.namespaces.insert(name.clone(), Arc::new(namespace));
+        }
+        input.apply_values(&mut findings);
         input.assumes_datacenter = input.snapshot.datacenters.is_empty();
         if input.assumes_datacenter {
             let spec = json!({ "profile": "ConsulK8s", "inject": { "namespaceSelector": {} } });
@@ -101,6 +117,33 @@ impl Input {
             input.snapshot.datacenters.extend(datacenter(assumed).map(Arc::new));
         }
         (input, findings)
+    }
+
+    /// Notes the findings of the Helm values. Their replacement applies unless the input has a datacenter.
+    fn apply_values(&mut self, findings: &mut [Finding]) {
+        let Some((last, _)) = self.layers.last() else { return };
+        let merged = values::convert(self.layers.iter().map(|(_, layer)| layer).collect());
+        for (result, key, message) in &merged.notes {
+            findings[*last].note(*result, format!("{key}: {message}"));
+        }
+        for (at, layer) in &self.layers {
+            findings[*at].note(Outcome::Works, "has Helm values of consul-k8s, which 'lictor migrate values' converts");
+            // The files of a directory may be those of several clusters, and one must not hide what another needs.
+            let own = values::convert(vec![layer]).notes.into_iter();
+            for (result, key, message) in own.filter(|it| it.0 == Outcome::Unsupported && !merged.notes.contains(it)) {
+                findings[*at].note(result, format!("{key}: {message}"));
+            }
+        }
+        let Some(datacenter) = datacenter(merged.datacenter()).ok().filter(|_| self.snapshot.datacenters.is_empty())
+        else {
+            return;
+        };
+        for namespace in self.snapshot.namespaces.values_mut() {
+            if merged.label_command.is_some() && datacenter.spec.inject.selects(&namespace.name, &namespace.labels) {
+                Arc::make_mut(namespace).labels.insert(INJECT.to_owned(), "enabled".to_owned());
+            }
+        }
+        self.snapshot.datacenters.push(Arc::new(datacenter));
     }
 
     /// A namespace that the input does not define has no labels.
@@ -145,6 +188,12 @@ impl Input {
     }
 
     fn add_object(&mut self, at: usize, mut object: Value, finding: &mut Finding) -> Result<(), serde_json::Error> {
+        if (!self.has_objects || values::is_of_consul(&object))
+            && let Some(layer) = Layer::of(&object).map_err(<serde_json::Error as serde::de::Error>::custom)?
+        {
+            self.layers.push((at, layer));
+            return Ok(());
+        }
         if !is_object(&object) {
             self.add_unread(&object, finding);
             return Ok(());

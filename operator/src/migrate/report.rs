@@ -2,6 +2,13 @@
 
 use super::{Finding, Outcome, Report};
 
+const LABELS: [(Outcome, &str); 4] = [
+    (Outcome::Refused, "refused"),
+    (Outcome::Unsupported, "unsupported"),
+    (Outcome::Warning, "warning"),
+    (Outcome::Works, "works"),
+];
+
 impl Report {
     /// Whether an object is refused or unsupported.
     pub fn is_blocked(&self) -> bool {
@@ -10,20 +17,21 @@ impl Report {
 
     /// The report as text: the findings, worst first, and their counts.
     pub fn lines(&self) -> Vec<String> {
-        const LABELS: [(Outcome, &str); 4] = [
-            (Outcome::Works, "works"),
-            (Outcome::Warning, "warning"),
-            (Outcome::Unsupported, "unsupported"),
-            (Outcome::Refused, "refused"),
-        ];
-        let (mut lines, mut counts) = (Vec::new(), Vec::new());
+        let mut lines = Vec::new();
         if self.assumes_datacenter {
             lines.push("Assuming a ConsulDatacenter with profile ConsulK8s for all namespaces.".to_owned());
         }
-        for (outcome, label) in LABELS.into_iter().rev() {
-            let findings: Vec<_> = self.findings.iter().filter(|finding| finding.result == outcome).collect();
-            counts.push(format!("{label}: {}", findings.len()));
-            for Finding { kind, namespace, name, source, messages, .. } in findings {
+        lines.extend(self.finding_lines());
+        lines.extend(self.skipped.iter().map(|line| format!("{:<12} {line}", "skipped")));
+        let counts = LABELS.map(|(outcome, label)| format!("{label}: {}", self.with(outcome).count())).join(", ");
+        lines.push(format!("{counts}, not in the mesh: {}, skipped: {}", self.unaffected, self.skipped.len()));
+        lines
+    }
+
+    pub(super) fn finding_lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (outcome, label) in LABELS {
+            for Finding { kind, namespace, name, source, messages, .. } in self.with(outcome) {
                 let name = if namespace.is_empty() { name.clone() } else { format!("{namespace}/{name}") };
                 let source = if source.is_empty() { String::new() } else { format!("({source})") };
                 let object: Vec<_> = [kind, &name, &source].into_iter().filter(|it| !it.is_empty()).cloned().collect();
@@ -31,13 +39,10 @@ impl Report {
                 lines.extend(messages.iter().map(|message| format!("{:<12}   {message}", "")));
             }
         }
-        lines.extend(self.skipped.iter().map(|line| format!("{:<12} {line}", "skipped")));
-        lines.push(format!(
-            "{}, not in the mesh: {}, skipped: {}",
-            counts.join(", "),
-            self.unaffected,
-            self.skipped.len()
-        ));
         lines
+    }
+
+    fn with(&self, outcome: Outcome) -> impl Iterator<Item = &Finding> {
+        self.findings.iter().filter(move |finding| finding.result == outcome)
     }
 }

@@ -7,6 +7,7 @@ use lictor_runtime::text;
 use serde_json::Value;
 
 use super::documents::{self, Documents};
+use super::values::Layer;
 use super::{Manifest, ReadError};
 
 /// Maximum depth of directories, which also ends a loop of symbolic links.
@@ -45,7 +46,7 @@ pub fn read_paths(paths: &[PathBuf]) -> Result<Vec<Manifest>, ReadError> {
 /// A path cannot be read, or nothing in any can be checked.
 pub fn read_documents(paths: &[PathBuf]) -> Result<Vec<Manifest>, ReadError> {
     let manifests = read_all(paths, |_| true)?;
-    let is_skipped = |it: &Manifest| it.object().is_ok_and(|it| !is_object(it));
+    let is_skipped = |it: &Manifest| it.object().is_ok_and(|it| !is_object(it) && matches!(Layer::of(it), Ok(None)));
     if manifests.iter().all(is_skipped) { Err(ReadError::Empty) } else { Ok(manifests) }
 }
 

@@ -1,5 +1,6 @@
 //! Reports on manifests as consul-k8s users write them.
 
+mod values;
 mod verdicts;
 
 use super::Outcome::{self, Refused, Unsupported, Warning, Works};

@@ -15,7 +15,7 @@ use crate::k8s::pod_spec::all_containers;
 use crate::webhook::injector::{AdmissionContext, Observed, Review, Verdict, review_with};
 
 /// Requests a sidecar, as a namespace's label or a pod's annotation.
-const INJECT: &str = "lictor.dev/inject";
+pub(super) const INJECT: &str = "lictor.dev/inject";
 /// The prefixes of the annotations that configure a sidecar.
 const PREFIXES: [&str; 2] = ["consul.hashicorp.com/", "lictor.dev/"];
 /// Marks the gateway pods of consul-k8s' chart, which decline injection.

@@ -95,7 +95,7 @@ impl Object {
 }
 
 /// Checks `podTemplate` and `extraConfig`. Returns a warning for each setting that has no effect.
-pub(super) fn check(
+pub(crate) fn check(
     datacenter: &ConsulDatacenter,
     settings: &OperatorSettings,
 ) -> Result<Vec<String>, ValidationError> {

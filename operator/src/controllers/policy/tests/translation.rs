@@ -52,6 +52,10 @@ fn servers_know_every_field_that_is_sent() {
             body.as_object_mut().unwrap().remove("Deployment").unwrap();
             body["Services"][0].as_object_mut().unwrap().remove("SecretRef").unwrap();
         }
+        if *kind == ServiceDefaults {
+            // It is sent as an extension.
+            body.as_object_mut().unwrap().remove("ExternalAuth").unwrap();
+        }
         let parsed = match kind {
             ServiceIntentions => {
                 // The servers take the JWTs out first, and store them as conditions.
@@ -166,4 +170,16 @@ fn jwt_becomes_permissions_and_a_denial_where_the_servers_refuse_those() {
     assert_eq!(crate::controllers::policy::entry::with_jwt_denied(&denying), None);
     let denying: Value = denying.parse().unwrap();
     assert_eq!([&denying["Sources"][0]["Action"], &denying["Sources"][1]["Action"]], ["allow", "deny"]);
+}
+
+#[test]
+fn external_auth_is_stored_as_an_extension_that_sidecars_enforce() {
+    for target in ["service: auth, pathPrefix: /check", "localPort: 9191, protocol: grpc"] {
+        let (body, desired) =
+            desired(ServiceDefaults, "api", &format!("{{protocol: http, externalAuth: {{{target}}}}}"));
+        ConfigEntry::parse("service-defaults".parse().unwrap(), &body).unwrap();
+        assert!(desired.has_guards && desired.denial.is_none(), "{body}");
+    }
+    assert!(parse(manifest(ServiceDefaults, "api", "{protocol: http, externalAuth: {timeout: 1s}}")).desired.is_err());
+    assert!(parse(manifest(ServiceDefaults, "api", "{protocol: http, externalAuth: {}}")).desired.is_err());
 }

@@ -1,0 +1,147 @@
+//! The values of the servers: size, placement, ACLs, configuration, and how clients reach them.
+
+use lictor_peering::names::is_label;
+use serde_json::{Map, Value, json};
+
+use super::conversion::Shape::{Number, Strings, Text, Yaml};
+use super::conversion::{Conversion, Shape};
+use crate::k8s::quantity;
+use crate::migrate::Outcome::{Refused, Unsupported, Warning};
+
+/// The keys that size and place the pods of any component.
+pub(super) const POD_FIELDS: [(&str, &str, Shape); 6] = [
+    ("resources", "resources", Strings),
+    ("nodeSelector", "podTemplate.spec.nodeSelector", Strings),
+    ("tolerations", "podTemplate.spec.tolerations", Yaml),
+    ("priorityClassName", "podTemplate.spec.priorityClassName", Text),
+    ("annotations", "podTemplate.metadata.annotations", Strings),
+    ("extraLabels", "podTemplate.metadata.labels", Strings),
+];
+/// Configuration with one of these words must not go into a ConfigMap, or into the output.
+const SECRET_WORDS: [&str; 5] = ["token", "secret", "private", "password", "encrypt"];
+/// Leaves room for the suffixes of the datacenter's objects.
+const NAME_MAX: usize = 30;
+
+pub(super) fn convert(values: &mut Conversion) {
+    name(values);
+    let has_servers = values.section("server", None);
+    if !has_servers {
+        values.note(
+            Unsupported,
+            "server.enabled",
+            "pods join only servers that the operator runs, so the output has its own",
+        );
+    }
+    acls(values, has_servers);
+    if let Some(replicas) = values.read("server.replicas", Number).and_then(|it| it.as_u64()) {
+        let odd = (replicas | 1).min(5);
+        values.set("spec.servers.replicas", odd);
+        if odd != replicas {
+            values.note(Warning, "server.replicas", format!("becomes {odd}: a datacenter has 1, 3 or 5 servers"));
+        }
+    }
+    match values.text("server.storage") {
+        Some(size) if quantity::parse(&size).is_some() => values.set("spec.servers.storage.size", size),
+        Some(_) => values.note(Refused, "server.storage", "expected a quantity, such as 10Gi"),
+        None => {}
+    }
+    values.carry("server", "spec.servers", &[("storageClass", "storage.storageClassName", Text)]);
+    values.carry("server", "spec.servers", &POD_FIELDS);
+    expose(values);
+    extra_config(values);
+}
+
+fn name(values: &mut Conversion) {
+    if let Some(datacenter) = values.text("global.datacenter").map(|it| it.to_ascii_lowercase()) {
+        let name = datacenter.replace('_', "-");
+        if is_label(&name) {
+            values.set("spec.datacenter", datacenter);
+        } else {
+            values.note(Refused, "global.datacenter", "expected letters, digits, - and _");
+        }
+        if is_label(&name) && name.len() <= NAME_MAX && name.starts_with(char::is_alphabetic) {
+            values.set("datacenter.name", name);
+        }
+    }
+    if values.text("global.domain").is_some_and(|it| it != "consul") {
+        values.note(Unsupported, "global.domain", "DNS names always end in .consul");
+    }
+}
+
+/// Allows by default only where Consul is known to have done so.
+fn acls(values: &mut Conversion, has_servers: bool) {
+    const KEY: &str = "global.acls.manageSystemACLs";
+    // The chart takes any string for true, even "false".
+    let is_managed =
+        [KEY, "global.bootstrapACLs"].map(|key| values.take(key).is_some_and(|it| it != false)).contains(&true);
+    let config = values.peek("server.extraConfig").to_string();
+    let loads_files = values.peek("server.extraVolumes").as_array().is_some_and(|it| !it.is_empty());
+    if is_managed {
+        values.set("spec.inject.naming", "ServiceAccount");
+    } else if !has_servers || loads_files || config.contains("acl") || config.contains("default_intention_policy") {
+        values.note(Warning, KEY, "is off, but other configuration may restrict access, so spec.acl denies by default");
+    } else {
+        values.set("spec.acl", json!({ "defaultPolicy": "allow", "defaultIntention": "allow" }));
+        let message =
+            "is off, so anyone who reaches the API may write, and calls need no intention: remove spec.acl to deny";
+        values.note(Warning, KEY, message);
+    }
+}
+
+fn expose(values: &mut Conversion) {
+    if !values.section("global.tls", Some(false)) || values.flag("global.tls.httpsOnly") == Some(false) {
+        values.set("spec.expose.http", true);
+    }
+    let lists = ["DNS", "IP"].map(|kind| values.read(&format!("global.tls.serverAdditional{kind}SANs"), Yaml));
+    let names: Vec<_> = lists.iter().flatten().filter_map(Value::as_array).flatten().cloned().collect();
+    if !names.is_empty() {
+        values.try_set("global.tls", "spec.tls.extraNames", names.into());
+    }
+    if values.section("ui", None) {
+        values.set("spec.expose.ui", true);
+        if values.section("ui.service", Some(true)) {
+            values.carry(
+                "ui.service",
+                "spec.expose",
+                &[("type", "type", Text), ("annotations", "annotations", Strings)],
+            );
+        }
+    }
+    if values.section("dns", None) {
+        values.set("spec.dns.enabled", true);
+    }
+}
+
+fn extra_config(values: &mut Conversion) {
+    const KEY: &str = "server.extraConfig";
+    let mut config = match values.read(KEY, Yaml) {
+        Some(Value::Object(config)) => config,
+        Some(_) => return values.note(Refused, KEY, "expected a JSON object"),
+        None => Map::new(),
+    };
+    for (key, field, shape) in [
+        ("server.logLevel", "log_level", Text),
+        ("global.logLevel", "log_level", Text),
+        ("global.logJSON", "log_json", Shape::Flag),
+        ("global.recursors", "recursors", Yaml),
+    ] {
+        if let Some(value) = values.read(key, shape) {
+            config.entry(field).or_insert(value);
+        }
+    }
+    let mut kept = Map::new();
+    for (field, value) in config {
+        let key = format!("{KEY}.{field}");
+        let text = format!("{field} {value}").to_ascii_lowercase();
+        if text.contains("vault") || text.contains("aws-pca") {
+            values.note(Unsupported, &key, "only the built-in CA signs certificates");
+        } else if SECRET_WORDS.iter().any(|word| text.contains(word)) {
+            values.note(Warning, &key, "is left out, because it may hold a secret");
+        } else {
+            kept.insert(field.clone(), value);
+            if !values.try_set(&key, "spec.servers.extraConfig", json!(kept).to_string().into()) {
+                kept.remove(&field);
+            }
+        }
+    }
+}
