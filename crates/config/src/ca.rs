@@ -94,14 +94,12 @@ fn settings(body: ConfigurationBody) -> Result<CaSettings, ApiError> {
             )));
         }
     };
-    // A value equal to the default is stored as unset.
-    let other = |given: Option<Duration>, usual: u64| given.map(|it| it.as_secs()).filter(|it| *it != usual);
     let settings = CaSettings {
         leaf_seconds: config.leaf_cert_ttl.map_or(default.leaf_seconds, |it| it.as_secs()),
         signatures_per_second,
-        key_bits: config.private_key_bits.filter(|bits| *bits != default.key_bits()),
-        root_seconds: other(config.root_cert_ttl, default.root_seconds()),
-        intermediate_seconds: other(config.intermediate_cert_ttl, default.intermediate_seconds()),
+        key_bits: config.private_key_bits,
+        root_seconds: config.root_cert_ttl.map(|it| it.as_secs()),
+        intermediate_seconds: config.intermediate_cert_ttl.map(|it| it.as_secs()),
         signatures_at_once: config.csr_max_concurrent.filter(|it| *it != 0),
         root: (!certificate.is_empty()).then(|| GivenRoot { certificate, key, sealed_key: Vec::new() }),
         ..default

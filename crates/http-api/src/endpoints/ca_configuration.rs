@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use axum::response::IntoResponse;
 use lictor_config::ca::{self, KEY_TYPE, PROVIDER};
+use lictor_types::ca::CaSettings;
 use lictor_types::{Answer, ApiError, Command, Index, Query, duration};
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, unexpected};
@@ -24,30 +26,11 @@ const HOUR: u64 = 3600;
 #[serde(rename_all = "PascalCase")]
 struct Shown {
     provider: &'static str,
-    config: ShownConfig,
+    config: Value,
     state: Option<()>,
     force_without_cross_signing: bool,
     create_index: Index,
     modify_index: Index,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ShownConfig {
-    #[serde(rename = "CSRMaxConcurrent")]
-    csr_max_concurrent: u32,
-    #[serde(rename = "CSRMaxPerSecond")]
-    csr_max_per_second: u32,
-    #[serde(rename = "IntermediateCertTTL")]
-    intermediate_cert_ttl: String,
-    #[serde(rename = "LeafCertTTL")]
-    leaf_cert_ttl: String,
-    private_key_bits: u32,
-    private_key_type: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    root_cert: Option<String>,
-    #[serde(rename = "RootCertTTL")]
-    root_cert_ttl: String,
 }
 
 /// `GET /v1/connect/ca/configuration`.
@@ -60,22 +43,34 @@ pub(crate) async fn get(ctx: ReadContext) -> HandlerResult {
     let settings = settings.ok_or_else(absent)?;
     let shown = Shown {
         provider: PROVIDER,
-        config: ShownConfig {
-            csr_max_concurrent: settings.signatures_at_once.unwrap_or_default(),
-            csr_max_per_second: settings.signatures_per_second,
-            intermediate_cert_ttl: short(settings.intermediate_seconds()),
-            leaf_cert_ttl: short(settings.leaf_seconds),
-            private_key_bits: settings.key_bits(),
-            private_key_type: KEY_TYPE,
-            root_cert: settings.root.as_ref().map(|root| root.certificate.clone()),
-            root_cert_ttl: short(settings.root_seconds()),
-        },
+        config: config(&settings),
         state: None,
         force_without_cross_signing: false,
         create_index: settings.modify_index,
         modify_index: settings.modify_index,
     };
     ctx.respond(meta, &shown)
+}
+
+/// The keys that were written, since Terraform takes any other for a change. Before the first write, all defaults.
+fn config(settings: &CaSettings) -> Value {
+    let keys = [
+        (
+            "CSRMaxConcurrent",
+            json!(settings.signatures_at_once.unwrap_or_default()),
+            settings.signatures_at_once.is_some(),
+        ),
+        ("CSRMaxPerSecond", json!(settings.signatures_per_second), settings.signatures_per_second != 0),
+        ("IntermediateCertTTL", json!(short(settings.intermediate_seconds())), settings.intermediate_seconds.is_some()),
+        ("LeafCertTTL", json!(short(settings.leaf_seconds)), true),
+        ("PrivateKeyBits", json!(settings.key_bits()), settings.key_bits.is_some()),
+        ("PrivateKeyType", json!(KEY_TYPE), settings.key_bits.is_some()),
+        ("RootCert", json!(settings.root.as_ref().map(|root| &root.certificate)), true),
+        ("RootCertTTL", json!(short(settings.root_seconds())), settings.root_seconds.is_some()),
+    ];
+    let is_initial = settings.modify_index == Index(0);
+    let shown = keys.into_iter().filter(|(_, value, is_written)| !value.is_null() && (*is_written || is_initial));
+    shown.map(|(key, value, _)| (key, value)).collect()
 }
 
 /// `PUT /v1/connect/ca/configuration`: replaces the configuration. Omitted fields revert to their defaults.
@@ -97,7 +92,7 @@ fn short(seconds: u64) -> String {
 #[cfg(test)]
 mod tests {
     use lictor_rpc::testing::at;
-    use lictor_types::ca::{CaSettings, GivenRoot};
+    use lictor_types::ca::GivenRoot;
 
     use super::*;
     use crate::testing::Tested;
@@ -135,13 +130,25 @@ mod tests {
     async fn custom_root_round_trips_without_its_key() {
         let root = GivenRoot { certificate: "public".into(), key: "secret".into(), sealed_key: b"secret".to_vec() };
         let settings = CaSettings { root: Some(root), ..CaSettings::default() };
-        let api = Tested::responding(at(5, Answer::AuthoritySettings(Some(settings.clone()))));
+        let api = Tested::responding(at(
+            5,
+            Answer::AuthoritySettings(Some(CaSettings { modify_index: Index(5), ..settings.clone() })),
+        ));
         let shown = api.get("/v1/connect/ca/configuration").await.body;
         assert!(shown.contains(r#""RootCert":"public""#) && !shown.contains(r#""PrivateKey":"#), "{shown}");
         assert_eq!(api.call("PUT", "/v1/connect/ca/configuration", &shown).await.status, 200);
         let root = GivenRoot { certificate: "public".into(), key: String::new(), sealed_key: Vec::new() };
         let taken = Command::AuthorityConfigure(CaSettings { root: Some(root), ..settings });
         assert_eq!(api.fake.asked.lock().writes[0].1, taken);
+    }
+
+    #[test]
+    fn written_keys_are_returned_without_others() {
+        for written in [json!({"LeafCertTTL": "24h"}), json!({"LeafCertTTL": "72h", "IntermediateCertTTL": "8760h"})] {
+            let settings = read(&json!({"Provider": "consul", "Config": written}).to_string()).unwrap();
+            assert_eq!(config(&CaSettings { modify_index: Index(5), ..settings }), written);
+        }
+        assert_eq!(config(&CaSettings::default())["RootCertTTL"], "87600h");
     }
 
     #[test]
