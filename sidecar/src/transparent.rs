@@ -107,6 +107,7 @@ impl Transparent {
             destinations: Arc::default(),
             pod: settings.address,
             origin: Origin {
+                address: settings.address,
                 node: settings.node_meta.get(NODE_META).cloned(),
                 // The catalog node is `<pod>.<namespace>`, and a namespace has no dot.
                 namespace: settings.node.as_str().rsplit_once('.').map_or("", |(_, it)| it).to_owned(),

@@ -128,6 +128,22 @@ pub struct RowOptions {
     /// For a Service of any kind that has routes, their scope in the route table.
     #[n(7)]
     pub route_scope: Option<Scope>,
+    /// For a Service, the port that also takes the calls to ports that it lacks.
+    #[doc(hidden)]
+    #[n(8)]
+    pub fallback_port: Option<u16>,
+    /// For a Service with topology hints, the ready endpoints that callers in each zone prefer.
+    #[doc(hidden)]
+    #[n(9)]
+    pub zone_hints: Option<BTreeMap<String, Vec<IpAddr>>>,
+    /// The same for callers on each node. They take precedence.
+    #[doc(hidden)]
+    #[n(10)]
+    pub node_hints: Option<BTreeMap<String, Vec<IpAddr>>>,
+    /// For a transparent pod, the zone of its node.
+    #[doc(hidden)]
+    #[n(11)]
+    pub zone: Option<String>,
 }
 
 /// The variants of [`Row`] without their own fields.
@@ -343,6 +359,10 @@ mod tests {
             selects_all: true,
             mesh_endpoints: vec![address],
             route_scope: Some(Scope::service("shop", "web")),
+            fallback_port: Some(80),
+            zone_hints: Some([("a".to_owned(), vec![address])].into()),
+            node_hints: Some([("node".to_owned(), vec![address])].into()),
+            zone: Some("a".to_owned()),
         };
         let group = EndpointGroup { target_port: 1, service: None, ready: vec![address], unready: Vec::new() };
         let ports = vec![ServicePort { port: 80, groups: vec![group], ignores_health: false }];

@@ -78,6 +78,7 @@ impl Publishers {
         // Cannot fail: `self` owns the sender.
         let namespace = self.needed_in.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         let _slices = self.caches.slices.demand();
+        let _zones = self.caches.zones.demand();
         ranges::run(&self.client, &namespace.unwrap_or_default(), &self.header).await;
     }
 
@@ -135,12 +136,14 @@ impl Publishers {
         // Cannot fail: `self` owns the sender.
         let ranges = self.header.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         tokio::join!(self.caches.slices.synced(), self.caches.consul_pods.synced());
+        // Late zones only cost a second write of the pods' rows.
+        let _ = tokio::time::timeout(std::time::Duration::from_secs(2), self.caches.zones.synced()).await;
 
         let is_current = || {
             let has_same_settings = |it: Arc<ConsulDatacenter>| {
                 !it.spec.paused
                     && it.spec.inject == datacenter.spec.inject
-                    && it.spec.naming() == datacenter.spec.naming()
+                    && it.spec.profile == datacenter.spec.profile
             };
             watched.current().is_some_and(has_same_settings) && *self.header.borrow() == ranges
         };

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
@@ -63,6 +63,8 @@ pub(crate) struct Caches {
     pub consul_pods: Cache<String>,
     /// Filled on the leader only, while the address table, catalog sync or gateways need it.
     pub slices: OnDemand<slices::CachedSlice>,
+    /// The zone of each node that has one. Filled on the leader only, while the address table needs it.
+    pub zones: OnDemand<String>,
     /// For each datacenter, the Services that have a scope in its route table. Filled by that table's publisher.
     pub routed_services: Cache<BTreeSet<Key>>,
     /// Notified on the leader only.
@@ -124,9 +126,13 @@ impl Caches {
         );
     }
 
-    /// Fills the EndpointSlice cache on demand. Runs on the leader and never returns.
+    /// Fills the caches of EndpointSlices and zones on demand. Runs on the leader and never returns.
     pub(crate) async fn watch_slices(&self, client: Client) {
-        self.slices.serve(Api::<EndpointSlice>::all(client), slices::trim).await;
+        tokio::join!(
+            self.slices.serve(Api::<EndpointSlice>::all(client.clone()), slices::trim),
+            self.zones
+                .serve(Api::<Node>::all(client), |node| node.labels().get("topology.kubernetes.io/zone").cloned()),
+        );
     }
 }
 

@@ -188,7 +188,9 @@ impl Trace<'_> {
     ) -> Step<Vec<Call>> {
         let Dialled { target, port, service, what, .. } = dialled;
         let listed = some_of(ports.iter().map(|it| it.port));
-        let Some(mut port) = ports.into_iter().find(|it| port.is_none_or(|port| port == it.port)) else {
+        let fallback = || ports.iter().find(|it| Some(it.port) == options.fallback_port);
+        let Some(mut port) = ports.iter().find(|it| port.is_none_or(|port| port == it.port)).or_else(fallback).cloned()
+        else {
             let message = format!("{what} has no such TCP port; it has [{listed}]");
             return Err(Check::failed(STEP, message, "dial one of its ports, or add this one to the Service").into());
         };

@@ -57,7 +57,7 @@ pub(crate) struct Redirected {
     usage: Arc<Usage>,
     policy: watch::Receiver<Policy>,
     held: Connections,
-    origin: Origin,
+    origin: Arc<Origin>,
     sessions: Sessions,
     pub(super) fallbacks: FallbackLog,
 }
@@ -65,6 +65,7 @@ pub(crate) struct Redirected {
 /// The calling pod.
 #[derive(Clone)]
 pub(super) struct Origin {
+    pub(super) address: IpAddr,
     /// Its Kubernetes node.
     pub(super) node: Option<String>,
     /// Its Kubernetes namespace.
@@ -119,7 +120,7 @@ impl Redirected {
             usage,
             policy,
             held: Connections::limited_to(MAX_HELD),
-            origin,
+            origin: Arc::new(origin),
             sessions: Sessions::default(),
             fallbacks: FallbackLog::default(),
         });
@@ -145,7 +146,7 @@ impl Redirected {
         let _in_use = self.enter(dialled.ip());
         // Connections that wait must not keep out those whose route is known.
         let held = self.held.enter();
-        let must_wait = || match route(&self.table.borrow(), dialled, self.origin.node.as_deref()) {
+        let must_wait = || match route(&self.table.borrow(), dialled, &self.origin) {
             Route::Unknown(_) => true,
             Route::Virtual => self.catalog.owner_of(dialled.ip()).now_or_never().is_none(),
             _ => false,
@@ -197,10 +198,11 @@ impl Redirected {
 
     /// Follows the pods of the Service at `dialled`, for the later requests of an HTTP connection.
     fn reselect(&self, dialled: SocketAddr) -> Reselect {
-        let (mut table, node) = (self.table.clone(), self.origin.node.clone());
+        let mut table = self.table.clone();
+        let origin = Arc::clone(&self.origin);
         Box::new(move || {
             table.has_changed().ok().filter(|has_changed| *has_changed)?;
-            match route(&table.borrow_and_update(), dialled, node.as_deref()) {
+            match route(&table.borrow_and_update(), dialled, &origin) {
                 Route::Service(call) => call.selected,
                 _ => None,
             }
@@ -242,7 +244,7 @@ impl Redirected {
         loop {
             let (route, scope) = {
                 let table = table.borrow_and_update();
-                (route(&table, dialled, self.origin.node.as_deref()), table.options(dialled.ip()).route_scope)
+                (route(&table, dialled, &self.origin), table.options(dialled.ip()).route_scope)
             };
             // A Service with routes needs no endpoints of its own.
             if let Some(followed) = scope.map(|it| self.scopes.follow(it))

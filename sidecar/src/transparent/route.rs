@@ -6,6 +6,7 @@ use lictor_proxy::outbound::{Selected, ServiceCall};
 use lictor_types::address_table::{EndpointGroup, PodService, Row, RowOptions, ServicePort};
 
 use super::Table;
+use super::outbound::Origin;
 
 /// Why a call fails while its address is pending.
 pub(super) const NO_RESPONSE: &str = "no server has responded about the address, which this pod has not called lately; check that the servers are reachable";
@@ -39,20 +40,21 @@ pub(super) struct Peer {
     pub(super) is_mesh_pod: bool,
 }
 
-/// `node` is the caller's Kubernetes node.
-pub(super) fn route(table: &Table, dialled: SocketAddr, node: Option<&str>) -> Route {
+pub(super) fn route(table: &Table, dialled: SocketAddr, origin: &Origin) -> Route {
     let address = dialled.ip();
     match table.row(address) {
-        Some(Ok(Row::Service(ports))) => match ports.into_iter().find(|it| it.port == dialled.port()) {
-            Some(mut port) => {
-                let options = table.options(address);
-                if let (Some(node), Some(by_node)) = (node, &options.endpoints_by_node) {
-                    retain(&mut port, by_node.get(node).map_or(&[], Vec::as_slice));
-                }
-                to_service(table, &port, &options)
+        Some(Ok(Row::Service(mut ports))) => {
+            let options = table.options(address);
+            let position = |number: u16| ports.iter().position(|it| it.port == number);
+            let Some(position) = position(dialled.port()).or_else(|| position(options.fallback_port?)) else {
+                return Route::Unknown("the Service has no such TCP port");
+            };
+            let port = &mut ports[position];
+            if let (Some(node), Some(by_node)) = (&origin.node, &options.endpoints_by_node) {
+                retain(port, by_node.get(node).map_or(&[], Vec::as_slice));
             }
-            None => Route::Unknown("the Service has no such TCP port"),
-        },
+            to_service(table, port, &options, preferred(table, &options, origin))
+        }
         Some(Ok(Row::NamedService(service))) => Route::Service(ServiceCall::to(service)),
         Some(Ok(Row::PlainService)) => Route::PlainService,
         Some(Ok(Row::Pod(_) | Row::PlainPod)) => Route::Direct,
@@ -100,7 +102,14 @@ fn retain(port: &mut ServicePort, endpoints: &[IpAddr]) {
     }
 }
 
-fn to_service(table: &Table, port: &ServicePort, options: &RowOptions) -> Route {
+/// The endpoints that the Service's topology hints assign to the caller.
+fn preferred<'a>(table: &Table, options: &'a RowOptions, origin: &Origin) -> &'a [IpAddr] {
+    let of_node = || options.node_hints.as_ref()?.get(origin.node.as_ref()?);
+    let of_zone = || options.zone_hints.as_ref()?.get(&table.options(origin.address).zone?);
+    of_node().or_else(of_zone).map_or(&[], Vec::as_slice)
+}
+
+fn to_service(table: &Table, port: &ServicePort, options: &RowOptions, preferred: &[IpAddr]) -> Route {
     fn target(group: &EndpointGroup) -> Option<(&PodService, Option<u16>)> {
         let service = group.service.as_ref()?;
         Some((service, (group.target_port != service.port).then_some(group.target_port)))
@@ -116,6 +125,8 @@ fn to_service(table: &Table, port: &ServicePort, options: &RowOptions) -> Route 
             let inbound = |address: &IpAddr| SocketAddr::new(*address, of_pods.inbound_port);
             selected.ready.extend(group.ready.iter().map(inbound));
             selected.unready.extend(group.unready.iter().map(inbound));
+            // The group may be only a sample, so each address counts with its port.
+            selected.preferred.extend(preferred.iter().map(inbound));
         }
         let mut call = ServiceCall::to(service.clone());
         (call.port, call.selected) = (extra_port, Some(selected));
@@ -129,8 +140,10 @@ fn to_service(table: &Table, port: &ServicePort, options: &RowOptions) -> Route 
         };
         group.ready.iter().map(peer)
     });
+    let is_preferred = |peer: &Peer| preferred.contains(&peer.address.ip());
     match peers.collect::<Vec<_>>() {
         peers if peers.is_empty() => Route::Unknown("the Service has no ready endpoints"),
+        peers if peers.iter().any(is_preferred) => Route::Endpoints(peers.into_iter().filter(is_preferred).collect()),
         peers => Route::Endpoints(peers),
     }
 }

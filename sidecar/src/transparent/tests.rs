@@ -140,7 +140,8 @@ impl Mesh {
         tasks.spawn(inbound.clone().serve(listener));
         let dialer = Dialer::new(tls(), credentials(&ca, "api"), &deps, &metrics, tasks.clone());
         let (own, counters) = (spiffe_id("api"), Arc::clone(&dialer.counters));
-        let origin = Origin { node: Some("here".into()), namespace: "apps".into(), redirects_dns: true };
+        let origin =
+            Origin { address: ip(POD), node: Some("here".into()), namespace: "apps".into(), redirects_dns: true };
         let usage = Arc::<Usage>::default();
         let addresses = (table.subscribe(), Arc::clone(&usage));
         let redirected =

@@ -127,6 +127,8 @@ pub(crate) struct Pick<'a> {
     pub(crate) avoided: &'a [Arc<Endpoint>],
     /// If set, only these addresses are chosen. Sorted.
     pub(crate) within: Option<&'a [SocketAddr]>,
+    /// If set, other addresses are chosen only if none of these is available. Sorted.
+    pub(crate) preferred: Option<&'a [SocketAddr]>,
     /// The request's hash.
     pub(crate) hash: Option<u64>,
     /// The session that the choice continues, unless the request has a hash.
@@ -424,7 +426,7 @@ impl Target {
     }
 
     fn pick(&self, pick: Pick<'_>, accepts_suspended: bool, now: Instant, rng: &dyn Rng) -> Option<&Arc<Endpoint>> {
-        let (mut candidates, mut best) = (Vec::with_capacity(self.members.len()), (true, true, u8::MAX));
+        let (mut candidates, mut best) = (Vec::with_capacity(self.members.len()), (true, true, true, u8::MAX));
         // No call falls back to plain text after an attempt by mTLS.
         let is_mesh_only = self.is_mixed && pick.excluded.iter().chain(pick.avoided).any(|it| it.is_in_mesh());
         for (at, Member { endpoint, priority, .. }) in self.members.iter().enumerate() {
@@ -435,11 +437,12 @@ impl Target {
                     && (!is_mesh_only || endpoint.is_in_mesh())
             };
             let is_avoided = is_in(pick.avoided);
-            if (is_avoided, false, *priority) > best || is_in(pick.excluded) || !is_allowed() {
+            let is_distant = pick.preferred.is_some_and(|preferred| !endpoint.is_within(preferred));
+            if (is_avoided, false, is_distant, *priority) > best || is_in(pick.excluded) || !is_allowed() {
                 continue;
             }
             let health = endpoint.health.lock();
-            let rank = (is_avoided, health.silence.is_some() && !pick.has_affinity(), *priority);
+            let rank = (is_avoided, health.silence.is_some() && !pick.has_affinity(), is_distant, *priority);
             let is_ejected = health.outlier.is_ejected(now) && !pick.ignores_ejection;
             if rank > best || is_ejected || health.is_suspended(now) && !accepts_suspended {
                 continue;
@@ -511,6 +514,16 @@ mod tests {
         assert_eq!(picks(&equal, Pick::default(), 4), "aabb");
         let weighted = backend(Balancing::RoundRobin, &[&[("a", 3, 0), ("b", 1, 0), ("c", 2, 0)]]);
         assert_eq!(picks(&weighted, Pick::default(), 6), "aaabcc");
+    }
+
+    #[test]
+    fn preferred_endpoint_gets_all_calls_until_it_fails() {
+        let backend = backend(Balancing::RoundRobin, &[&[("10.0.0.1", 1, 0), ("203.0.113.1", 1, 0)]]);
+        let preferred = ["203.0.113.1:1".parse().unwrap()];
+        let pick = Pick { preferred: Some(&preferred), ..Pick::default() };
+        assert_eq!(picks(&backend, pick, 4), "2222");
+        endpoint(&backend, 1).failed(Instant::now());
+        assert_eq!(picks(&backend, pick, 4), "1111");
     }
 
     #[test]

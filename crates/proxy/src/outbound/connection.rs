@@ -67,12 +67,15 @@ pub struct Selected {
     pub unready: Vec<SocketAddr>,
     /// Whether the address selects every instance. The lists then serve only until the upstream has its plan.
     pub is_all: bool,
+    /// The instances that get all calls while one of them is healthy, such as those in the caller's zone.
+    #[doc(hidden)]
+    pub preferred: Vec<SocketAddr>,
 }
 
 /// The current [`Selected`] instances. An HTTP connection outlives them, so they are looked up again.
 pub(crate) struct Selection {
-    /// The sorted addresses of the ready instances, and of the others.
-    addresses: [Arc<[SocketAddr]>; 2],
+    /// The sorted addresses of the ready instances, of the others, and of the preferred ones.
+    addresses: [Arc<[SocketAddr]>; 3],
     is_all: bool,
     reselect: Reselect,
 }
@@ -115,16 +118,18 @@ impl Selection {
         Arc::clone(&self.addresses[0])
     }
 
-    /// The instances of `backend` that a call is confined to; `None` allows all.
-    fn among(&mut self, backend: &Backend) -> Option<Arc<[SocketAddr]>> {
+    /// The instances of `backend` that a call is confined to, and those that it prefers.
+    fn among(&mut self, backend: Arc<Backend>) -> Destination {
         self.refresh();
-        let [ready, unready] = &self.addresses;
-        (!self.is_all).then(|| Arc::clone(if backend.has_endpoint(Some(ready)) { ready } else { unready }))
+        let [ready, unready, preferred] = &self.addresses;
+        let within =
+            (!self.is_all).then(|| Arc::clone(if backend.has_endpoint(Some(ready)) { ready } else { unready }));
+        Destination { backend, within, preferred: (!preferred.is_empty()).then(|| Arc::clone(preferred)) }
     }
 }
 
-fn sorted(Selected { ready, unready, .. }: Selected) -> [Arc<[SocketAddr]>; 2] {
-    [ready, unready].map(|mut addresses| {
+fn sorted(Selected { ready, unready, preferred, .. }: Selected) -> [Arc<[SocketAddr]>; 3] {
+    [ready, unready, preferred].map(|mut addresses| {
         addresses.sort_unstable();
         addresses.into()
     })
@@ -243,8 +248,10 @@ impl OutboundConnection {
         let find = |plan: &CompiledPlan| {
             let backend = Arc::clone(plan.backends.get(name).filter(|it| self.may_reach(it))?);
             // A resolver, router or splitter overrides the selection.
-            let within = self.selection.as_ref().filter(|_| plan.is_direct).and_then(|it| it.lock().among(&backend));
-            Some(Destination { backend, within })
+            Some(match self.selection.as_ref().filter(|_| plan.is_direct) {
+                Some(selection) => selection.lock().among(backend),
+                None => Destination::any_of(backend),
+            })
         };
         let is_reachable = |it: &Destination| it.backend.has_endpoint(it.within.as_deref());
         let destination = find(plan)?;

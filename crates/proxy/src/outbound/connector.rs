@@ -33,6 +33,13 @@ pub(super) struct Connector<'a> {
 pub(crate) struct Destination {
     pub(crate) backend: Arc<Backend>,
     pub(crate) within: Option<Arc<[SocketAddr]>>,
+    pub(crate) preferred: Option<Arc<[SocketAddr]>>,
+}
+
+impl Destination {
+    pub(crate) fn any_of(backend: Arc<Backend>) -> Self {
+        Self { backend, within: None, preferred: None }
+    }
 }
 
 /// What a TCP connection holds besides its stream, and the name and the metrics of its target.
@@ -51,7 +58,8 @@ impl<'a> Connector<'a> {
     pub(super) fn pick(self, destination: &'a Destination) -> Pick<'a> {
         probe::start_for_unheard(self.dialer, &destination.backend);
         let (within, affinity) = (destination.within.as_deref(), self.affinity);
-        Pick { within, affinity, ignores_ejection: self.port.is_some(), ..Pick::default() }
+        let preferred = destination.preferred.as_deref();
+        Pick { within, preferred, affinity, ignores_ejection: self.port.is_some(), ..Pick::default() }
     }
 
     /// Connects to an endpoint for a TCP connection.

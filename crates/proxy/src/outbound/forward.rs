@@ -160,7 +160,7 @@ impl Forward<'_> {
             Next::Upstream(outbound, plan, name) => {
                 outbound.destination(plan, name).await.ok_or(Failure::NoInstance)?
             }
-            Next::Endpoints(_, backend, _) => Destination { backend: Arc::clone(backend), within: None },
+            Next::Endpoints(_, backend, _) => Destination::any_of(Arc::clone(backend)),
         };
         let permit = destination.backend.limiter.request(self.hop == Hop::Http1).await.ok_or(Failure::Overflow)?;
         let (mut retries, mut resends, mut retrying) = (0, 0, None);

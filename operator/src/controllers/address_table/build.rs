@@ -18,7 +18,7 @@ use lictor_types::namespaced;
 use lictor_types::route_table::Scope;
 
 use super::index::{Index, Summary, endpoints};
-use crate::k8s::cache::slices::{CachedEndpoint, CachedSlice};
+use crate::k8s::cache::slices::{CachedEndpoint, CachedSlice, Hints};
 use crate::k8s::cache::{CachedPod, CachedService};
 use crate::k8s::labels::inbound_ports;
 
@@ -108,6 +108,11 @@ impl Index {
         let CachedService { namespace, name, .. } = backed.service;
         let is_routed = self.routed.contains(&(namespace.clone(), name.clone()));
         options.route_scope = is_routed.then(|| Scope::service(namespace, name));
+        // Routes attach to a port, and another port must not lead around them.
+        if self.has_fallback_ports && !is_routed {
+            let is_main = |it: &EndpointGroup| it.service.as_ref().is_some_and(|to| to.port == it.target_port);
+            options.fallback_port = ports.iter().find(|port| port.groups.iter().any(is_main)).map(|it| it.port);
+        }
         let unnamed = ports.iter().flat_map(|port| &port.groups).filter(|group| group.service.is_none());
         let addresses = unnamed.flat_map(|group| &group.ready).filter(|it| self.pod_at(**it).is_some());
         options.mesh_endpoints = addresses.copied().collect::<BTreeSet<_>>().into_iter().collect();
@@ -233,7 +238,22 @@ impl Index {
             }
             by_node.into_iter().map(|(node, addresses)| (node, Vec::from_iter(addresses))).collect()
         });
+        if !backed.service.is_node_local {
+            options.zone_hints = self.hinted(backed, |hints| &hints.zones);
+            options.node_hints = self.hinted(backed, |hints| &hints.nodes);
+        }
         options
+    }
+
+    /// The ready endpoints by each of their hints. Like kube-proxy, uses none unless all have one.
+    fn hinted(&self, backed: &Backed<'_>, names: fn(&Hints) -> &[String]) -> Option<BTreeMap<String, Vec<IpAddr>>> {
+        let mut hinted: BTreeMap<&String, BTreeSet<IpAddr>> = BTreeMap::new();
+        for (slice, endpoint) in backed.endpoints().filter(|(_, endpoint)| endpoint.is_ready) {
+            for name in endpoint.hints.as_deref().map(names).filter(|names| !names.is_empty())? {
+                hinted.entry(name).or_default().extend([endpoint.address, self.address_of(slice, endpoint)]);
+            }
+        }
+        (!hinted.is_empty()).then(|| hinted.into_iter().map(|(name, it)| (name.clone(), Vec::from_iter(it))).collect())
     }
 
     /// The row for one address of `pod`.
@@ -247,6 +267,7 @@ impl Index {
         let mut options = RowOptions::default();
         if pod.is_transparent {
             options.default_service = services.first().cloned().or_else(|| pure_client(pod));
+            options.zone = pod.node.as_deref().and_then(|node| self.zones.get(node)).map(ToString::to_string);
             options.unredirected_ports.clone_from(&pod.unredirected_ports);
         }
         let (primary, extra_ports) = (*pod.ips.first().unwrap_or(&address), extra_ports.into_iter().collect());

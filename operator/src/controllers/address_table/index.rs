@@ -24,6 +24,10 @@ pub(super) type ChangedRows = BTreeMap<IpAddr, Option<(Row, RowOptions)>>;
 /// The sources of one datacenter's table.
 pub(super) struct Index {
     pub naming: Naming,
+    /// Whether any port of a ClusterIP leads to the main port, as in Consul.
+    pub has_fallback_ports: bool,
+    /// By node.
+    pub zones: BTreeMap<String, Arc<String>>,
     pub service_ranges: Vec<Cidr>,
     pub pod_ranges: Vec<Cidr>,
     pub names: MeshNames,
@@ -63,6 +67,8 @@ impl Index {
         let parse = |ranges: &[String]| ranges.iter().filter_map(|range| range.parse().ok()).collect();
         Self {
             naming,
+            has_fallback_ports: false,
+            zones: BTreeMap::new(),
             service_ranges: parse(&ranges.service_ranges),
             pod_ranges: parse(&ranges.pod_ranges),
             names: MeshNames::default(),
@@ -103,6 +109,21 @@ impl Index {
     pub(super) fn set_routed(&mut self, routed: BTreeSet<Key>) {
         self.stale_services.extend(self.routed.symmetric_difference(&routed).cloned());
         self.routed = routed;
+    }
+
+    pub(super) fn set_zones(&mut self, changed: BTreeMap<String, Option<Arc<String>>>) {
+        if changed.is_empty() {
+            return;
+        }
+        let pods =
+            self.pods_by_uid.values().filter(|pod| pod.node.as_deref().is_some_and(|it| changed.contains_key(it)));
+        self.stale_addresses.extend(pods.flat_map(|pod| &pod.ips));
+        for (node, zone) in changed {
+            match zone {
+                Some(zone) => self.zones.insert(node, zone),
+                None => self.zones.remove(&node),
+            };
+        }
     }
 
     pub(super) fn set_consul_pod(&mut self, uid: &str, exists: bool) {

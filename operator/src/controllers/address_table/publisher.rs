@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube::ResourceExt;
-use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_crds::v1alpha1::{ConsulDatacenter, Profile};
 use lictor_types::address_table::Header;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -44,6 +44,7 @@ struct Sources {
     services: Updates<CachedService>,
     pods: Updates<CachedPod>,
     consul_pods: Updates<String>,
+    zones: Updates<String>,
     slices: Updates<CachedSlice>,
     routed_services: Updates<BTreeSet<Key>>,
 }
@@ -54,6 +55,7 @@ impl Publisher<'_> {
     pub(super) async fn sync(&self, mut stored: Stored<'_>, is_current: impl Fn() -> bool) -> Result<(), ServerError> {
         let (resync_at, mut check_at) = (Instant::now() + RESYNC_INTERVAL, Instant::now() + CHECK_INTERVAL);
         let (sources, mut index) = (Sources::of(self.caches), Index::new(self.datacenter.spec.naming(), self.ranges));
+        index.has_fallback_ports = self.datacenter.spec.profile == Profile::ConsulK8s;
         let external = stored.external_names().await?;
         index.set_names(stored.names(external.clone()).await?);
         // A new leader retains the stored marks until it has published the route table itself.
@@ -121,6 +123,7 @@ impl Publisher<'_> {
             update.old.iter().for_each(|uid| index.set_consul_pod(uid, false));
             update.new.iter().for_each(|uid| index.set_consul_pod(uid, true));
         }
+        index.set_zones(sources.zones.take().into_iter().map(|((_, node), update)| (node, update.new)).collect());
         let routed = key.as_ref().and_then(|key| sources.routed_services.take().remove(key)?.new);
         routed.into_iter().for_each(|services| index.set_routed((*services).clone()));
         sources.services.take().into_iter().for_each(|(key, update)| index.set_service(key, update.new));
@@ -129,12 +132,13 @@ impl Publisher<'_> {
 }
 
 impl Sources {
-    fn of(Caches { namespaces, services, pods, consul_pods, slices, routed_services, .. }: &Caches) -> Self {
+    fn of(Caches { namespaces, services, pods, consul_pods, zones, slices, routed_services, .. }: &Caches) -> Self {
         Self {
             namespaces: namespaces.updates(),
             services: services.updates(),
             pods: pods.updates(),
             consul_pods: consul_pods.updates(),
+            zones: zones.updates(),
             slices: slices.updates(),
             routed_services: routed_services.updates(),
         }
@@ -146,6 +150,7 @@ impl Sources {
             () = self.services.pending() => {}
             () = self.pods.pending() => {}
             () = self.consul_pods.pending() => {}
+            () = self.zones.pending() => {}
             () = self.slices.pending() => {}
             () = self.routed_services.pending() => {}
         }

@@ -96,6 +96,7 @@ impl Cluster {
         index.set_names(self.names.clone());
         index.set_member("apps", self.is_member);
         index.set_consul_pod("99", true);
+        index.set_zones([("n1".into(), Some(Arc::new("a".into())))].into());
         index.set_service(("apps".into(), "web".into()), Some(Arc::new(web_service(&spec))));
         for (at, slice) in slices.iter().enumerate() {
             let slice = slices::trim(&serde_json::from_value(slice.clone()).unwrap()).map(Arc::new);
@@ -139,6 +140,20 @@ fn show(table: Table) -> Vec<String> {
         Row::PlainPod => format!("plain {address}"),
     };
     table.rows.into_iter().map(show).collect()
+}
+
+#[test]
+fn hints_count_once_every_ready_endpoint_has_one() {
+    let pods = [CachedPod { node: Some("n1".into()), ..pod(1, &[("web", 8080)]) }, pod(2, &[("web", 8080)])];
+    let mut slices = [selected(8080, &[(1, true), (2, true), (3, false)])];
+    let hints = |zone| json!({ "forZones": [{ "name": zone }], "forNodes": [{ "name": "n1" }] });
+    slices[0]["endpoints"][0]["hints"] = hints("a");
+    assert_eq!(options(&Cluster::new().table(json!({}), &slices, &pods), CLUSTER_IP).zone_hints, None);
+    slices[0]["endpoints"][1]["hints"] = hints("b");
+    let table = Cluster::new().table(json!({}), &slices, &pods);
+    assert_eq!(json!(options(&table, CLUSTER_IP).zone_hints), json!({ "a": ["10.1.0.1"], "b": ["10.1.0.2"] }));
+    assert_eq!(json!(options(&table, CLUSTER_IP).node_hints), json!({ "n1": ["10.1.0.1", "10.1.0.2"] }));
+    assert_eq!(options(&table, "10.1.0.1").zone.as_deref(), Some("a"));
 }
 
 #[test]
@@ -370,6 +385,7 @@ async fn failed_write_is_not_repeated_before_the_table_is_read_from_the_next_ser
     caches.slices.seed("apps", "web", None);
     caches.pods.seed("apps", "web", None);
     caches.consul_pods.list_nothing();
+    caches.zones.list_nothing();
     api.hold("/apis/networking.k8s.io/v1/servicecidrs/a", json!({ "spec": { "cidrs": ["10.96.0.0/16"] } }));
     let calls = Arc::new(std::sync::Mutex::new(Vec::new()));
     let record = calls.clone();

@@ -128,6 +128,7 @@ pub(crate) struct CachedPod {
     pub probes_itself: bool,
     /// The exit code of the sidecar's previous run, while it has not started since.
     pub sidecar_exit_code: Option<i32>,
+    pub node: Option<Box<str>>,
     /// The creation time in Unix seconds.
     pub created_at: i64,
     /// The injector's warnings.
@@ -262,6 +263,7 @@ impl From<&Pod> for CachedPod {
             is_terminating: pod.metadata.deletion_timestamp.is_some(),
             is_controlled: pod.owner_references().iter().any(|owner| owner.controller == Some(true)),
             has_registered,
+            node: pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).map(Box::from),
             probes_itself: pod.annotations().get(READINESS).is_some_and(|value| value == "sidecar"),
             sidecar_exit_code: previous_run.map(|run| run.exit_code).filter(|_| !has_registered),
             created_at: pod.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),

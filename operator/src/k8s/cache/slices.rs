@@ -35,6 +35,14 @@ pub(crate) struct CachedEndpoint {
     pub is_ready: bool,
     /// Whether it still passes its readiness probe, even if it is terminating.
     pub is_serving: bool,
+    pub hints: Option<Box<Hints>>,
+}
+
+/// Whose calls an endpoint should get, by `trafficDistribution` or topology-aware routing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Hints {
+    pub zones: Vec<String>,
+    pub nodes: Vec<String>,
 }
 
 /// `None` for a slice that belongs to no Service.
@@ -53,6 +61,10 @@ pub(crate) fn trim(slice: &EndpointSlice) -> Option<CachedSlice> {
             node: endpoint.node_name.as_deref().map(Box::from),
             is_ready,
             is_serving: endpoint.conditions.as_ref().and_then(|it| it.serving).unwrap_or(is_ready),
+            hints: endpoint.hints.as_ref().map(|hints| {
+                let zones = hints.for_zones.iter().flatten().map(|it| it.name.clone()).collect();
+                Box::new(Hints { zones, nodes: hints.for_nodes.iter().flatten().map(|it| it.name.clone()).collect() })
+            }),
         })
     };
     Some(CachedSlice {

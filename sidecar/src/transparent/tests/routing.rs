@@ -236,3 +236,33 @@ async fn connection_that_began_during_an_outage_follows_the_plan_when_it_arrives
     // The plan has no instance.
     timeout(LIMIT, async { while get().await != "HTTP/1.1 503" {} }).await.expect("the plan applies");
 }
+
+#[tokio::test]
+async fn port_that_the_service_lacks_leads_to_its_fallback_port() {
+    let mesh = Mesh::start().await;
+    let ports = vec![ServicePort { port: 1, groups: vec![mesh.group(mesh.web.port)], ignores_health: false }];
+    mesh.publish_with(CLUSTER_IP, &Row::Service(ports), |options| options.fallback_port = Some(1));
+    assert_eq!(mesh.call(CLUSTER_IP).await.as_deref(), Some(BY_MTLS));
+}
+
+#[tokio::test]
+async fn hints_of_the_node_precede_those_of_the_zone() {
+    use crate::transparent::route::{Route, route};
+    let mesh = Mesh::start().await;
+    let hint = |key: &str, address| Some([(key.to_owned(), vec![ip(address)])].into());
+    mesh.publish_with(CLUSTER_IP, &mesh.service(vec![mesh.group(mesh.web.port)]), |options| {
+        options.zone_hints = hint("a", "192.0.2.1");
+        options.node_hints = hint("near", "192.0.2.2");
+    });
+    for (node, zone, expected) in
+        [("near", "a", Some("192.0.2.2")), ("far", "a", Some("192.0.2.1")), ("far", "b", None)]
+    {
+        mesh.publish_with(POD, &Row::PlainPod, |options| options.zone = Some(zone.into()));
+        let origin =
+            Origin { address: ip(POD), node: Some(node.into()), namespace: "apps".into(), redirects_dns: true };
+        let Route::Service(call) = route(&mesh.table.borrow(), (ip(CLUSTER_IP), mesh.web.port).into(), &origin) else {
+            panic!()
+        };
+        assert_eq!(call.selected.unwrap().preferred.first().map(SocketAddr::ip), expected.map(ip));
+    }
+}

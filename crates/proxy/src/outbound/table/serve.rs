@@ -207,7 +207,7 @@ impl RouteTable {
         match carrier.await {
             Ok(Carrier::Upstream(outbound)) => outbound.connect_bytes(client.remote).await.ok_or(Failure::Connect),
             Ok(Carrier::Endpoints(endpoints, _)) => {
-                let destination = Destination { backend: Arc::clone(endpoints), within: None };
+                let destination = Destination::any_of(Arc::clone(endpoints));
                 Connector::new(dialer).connect_bytes(&destination).await.map_err(|error| {
                     let service = endpoints.targets[0].name.parse().ok();
                     dialer.report(client.remote, service.as_ref(), None, &error);

@@ -73,6 +73,7 @@ impl Random {
             node: Some(self.of(&["a", "b"]).into()),
             is_ready: !self.one_in(3),
             is_serving: true,
+            hints: None,
         };
         let fresh = || CachedSlice {
             namespace,
@@ -205,6 +206,7 @@ fn change_rebuilds_only_its_rows_in_a_cluster_of_any_size() {
                 node: None,
                 is_ready: unready != Some(*number),
                 is_serving: true,
+                hints: None,
             };
             Some(Arc::new(slice_of(&name(of), numbers.iter().map(endpoint).collect())))
         };
