@@ -993,6 +993,40 @@ spec:
                       Prometheus selects them by.
                     type: object
                 type: object
+              nodeAgents:
+                description: A client agent on each node, for programs that call `HOST_IP:8500`.
+                nullable: true
+                properties:
+                  enabled:
+                    default: false
+                    description: |-
+                      Runs the DaemonSet `NAME-agent`, which serves the HTTP API on port 8500 of each node, without TLS. The namespace
+                      must allow host ports.
+                    type: boolean
+                  podTemplate:
+                    description: >-
+                      A strategic merge patch for the pods, whose container is `agent`, such as
+                      tolerations.
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  resources:
+                    description: CPU and memory of each agent. By default it requests `10m` and `32Mi`.
+                    nullable: true
+                    properties:
+                      limits:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: Resource limits of the container.
+                        maxProperties: 16
+                        type: object
+                      requests:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: Resource requests of the container.
+                        maxProperties: 16
+                        type: object
+                    type: object
+                type: object
               paused:
                 default: false
                 description: >-
@@ -1505,7 +1539,7 @@ spec:
                 description: |-
                   Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`,
                   `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `BackupHealthy`,
-                  `MonitoringReady`, `Federated`, `NamespacesAssigned`, `Hibernated` and `Paused`.
+                  `MonitoringReady`, `NodeAgentsReady`, `Federated`, `NamespacesAssigned`, `Hibernated` and `Paused`.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

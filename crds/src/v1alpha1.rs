@@ -9,6 +9,7 @@ mod federation;
 mod gateways;
 mod inject;
 mod monitoring;
+mod node_agents;
 mod recovery;
 mod rotation;
 mod servers;
@@ -25,6 +26,8 @@ pub use gateways::{ClassicGateway, GatewayParametersSpec, GatewayService, Gatewa
 pub use gateways::{MeshGateway, NodePort};
 pub use inject::{Binding, Inject, Naming, Redirect};
 pub use monitoring::Monitoring;
+#[doc(hidden)]
+pub use node_agents::NodeAgents;
 pub use recovery::{Recovery, RecoveryPhase, RecoveryStatus};
 pub use rotation::{Gossip, GossipPhase, GossipStatus, IssuerRef, Tls, TlsPhase, TlsStatus};
 pub use servers::{DEFAULT_REPLICAS, DEFAULT_STORAGE_SIZE, Servers, Storage};

@@ -38,6 +38,10 @@ rules:
   - apiGroups: [cert-manager.io]
     resources: [certificates]
     verbs: [get, create, patch, delete]
+  # spec.nodeAgents.
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    verbs: [get, create, patch, delete]
   # spec.monitoring.
   - apiGroups: [monitoring.coreos.com]
     resources: [servicemonitors, podmonitors, prometheusrules]

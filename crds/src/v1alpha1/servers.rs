@@ -88,7 +88,7 @@ pub struct Storage {
 }
 
 /// The schema of a pod template would make the CRD too large, so the operator validates it.
-fn any_object(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+pub(super) fn any_object(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
     schemars::json_schema!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true })
 }
 

@@ -13,6 +13,7 @@ use super::federation::Federation;
 use super::gateways::Gateways;
 use super::inject::{Inject, Naming};
 use super::monitoring::Monitoring;
+use super::node_agents::NodeAgents;
 use super::recovery::Recovery;
 use super::rotation::{Gossip, Tls};
 use super::servers::Servers;
@@ -135,6 +136,10 @@ pub struct ConsulDatacenterSpec {
     #[serde(default)]
     pub monitoring: Monitoring,
 
+    /// A client agent on each node, for programs that call `HOST_IP:8500`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_agents: Option<NodeAgents>,
+
     /// When a rolling update of the servers starts. `OnApproval` waits until the annotation `lictor.dev/approve`
     /// equals `status.pendingRevision`.
     #[serde(default)]
@@ -185,6 +190,12 @@ pub struct ConsulDatacenterSpec {
 }
 
 impl ConsulDatacenterSpec {
+    /// The settings of the node agents, if they run.
+    #[doc(hidden)]
+    pub fn enabled_node_agents(&self) -> Option<&NodeAgents> {
+        self.node_agents.as_ref().filter(|agents| agents.enabled)
+    }
+
     /// Returns `inject.transparent`, or the profile's default.
     pub fn transparent(&self) -> bool {
         self.inject.transparent.unwrap_or(self.profile != Profile::Lictor)

@@ -19,6 +19,7 @@ mod gossip;
 mod keys;
 mod members;
 mod monitoring;
+mod node_agents;
 mod observation;
 mod reconcile_cache;
 mod recovery;
@@ -309,6 +310,7 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
     members::observe(&pass, &mut outcome).await;
     if outcome.validation_error.is_none() {
         monitoring::sync(&pass, &mut outcome).await;
+        node_agents::sync(&pass, &mut outcome).await;
     }
     outcome.validation_error = outcome.validation_error.take().or_else(|| pass.state.stall());
     restore::report(&pass, &mut outcome);

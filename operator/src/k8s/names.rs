@@ -149,6 +149,11 @@ impl Names {
         format!("{}-metrics-token", self.name)
     }
 
+    /// DaemonSet and Secret of the node agents.
+    pub(crate) fn node_agent(&self) -> String {
+        format!("{}-agent", self.name)
+    }
+
     /// ConfigMap with the Grafana dashboard.
     pub(crate) fn dashboard(&self) -> String {
         format!("{}-dashboard", self.name)
@@ -224,6 +229,13 @@ impl Names {
             ("app.kubernetes.io/instance".to_owned(), self.name.clone()),
             ("app.kubernetes.io/component".to_owned(), "server".to_owned()),
         ])
+    }
+
+    /// Labels of the node agents' pods.
+    pub(crate) fn node_agent_labels(&self) -> BTreeMap<String, String> {
+        let mut labels = self.labels();
+        labels.insert("app.kubernetes.io/component".to_owned(), "agent".to_owned());
+        labels
     }
 
     /// The selector as a string.

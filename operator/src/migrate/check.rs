@@ -29,6 +29,7 @@ pub fn check(manifests: Vec<Manifest>, namespace: &str) -> Report {
     review_synced(&input, &meshes, &mut findings);
     let mut skipped = gateways::review(&input, &meshes, &members, &mut findings);
     skipped.extend(input.skipped.iter().cloned());
+    skipped.extend(members.iter().flat_map(|it| it.unread_upstreams(&meshes)).collect::<BTreeSet<_>>());
     release::review(&input, &mut findings);
 
     let resources: BTreeSet<_> = input.resources.values().map(|(at, _)| *at).collect();

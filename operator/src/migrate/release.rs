@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use lictor_crds::v1alpha1::Decision;
 use serde_json::Value;
 
 use super::input::{Input, Object, Workload};
@@ -75,10 +76,18 @@ pub(super) fn review(input: &Input, findings: &mut [Finding]) {
             }
         }
     }
+    let with_agents = input.snapshot.datacenters.iter().find(|it| it.spec.enabled_node_agents().is_some());
     for workload in input.workloads.iter().filter(|it| calls_node_agent(it, &input.objects[&it.at])) {
-        let message = "calls a Consul agent on its node, where none runs: use 127.0.0.1:8500 in a pod with a sidecar, or \
-                       the Service of spec.expose";
-        findings[workload.at].note(Outcome::Warning, message);
+        let words = &input.objects[&workload.at].words;
+        let fix = match with_agents {
+            None => "set spec.nodeAgents.enabled in the ConsulDatacenter",
+            Some(_) if words.contains("8501") || words.contains("8502") => "it serves only HTTP on port 8500",
+            Some(it) if it.spec.acl.default_policy == Decision::Deny => {
+                "it needs a token, such as that of a ConsulACLToken"
+            }
+            Some(_) => continue,
+        };
+        findings[workload.at].note(Outcome::Warning, format!("calls the agent on its node: {fix}"));
     }
     // One finding stands for the dozens of CRDs.
     if let Some((at, _)) = input.definitions.iter().find(|(_, it)| !owned_definitions([it]).is_empty()) {

@@ -40,6 +40,12 @@ pub(super) struct Member<'a> {
 }
 
 impl Member<'_> {
+    /// A line for each upstream that no workload of the input provides.
+    pub(super) fn unread_upstreams(&self, meshes: &[Mesh<'_>]) -> Vec<String> {
+        let unread = self.upstreams.iter().filter(|it| !meshes[self.mesh].observed.claims.contains_key(*it));
+        unread.map(|it| format!("calls to the upstream {it:?}: its workload is not in the input")).collect()
+    }
+
     pub(super) fn is_behind(&self, service: &CachedService) -> bool {
         service.namespace == self.workload.namespace && service.selects(self.workload.pod.labels())
     }

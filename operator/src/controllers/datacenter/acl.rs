@@ -92,6 +92,21 @@ impl Acls {
         self.sync_token(&accessor, "Agent token of the servers", &policy, secret).await
     }
 
+    /// The same for the node agents, whose nodes are named like their pods.
+    pub(super) async fn sync_node_agent_token(
+        &self,
+        datacenter: &str,
+        secret: Option<&str>,
+    ) -> Result<(), ServerError> {
+        let accessor = format!("6c696374-6f72-4004-8000-{:.12}", digest(&json!(datacenter)));
+        let rules = format!(
+            "node_prefix \"{}-\" {{ policy = \"write\" }}\nservice_prefix \"\" {{ policy = \"read\" }}\n",
+            self.servers.names().node_agent()
+        );
+        let policy = Policy { name: &format!("lictor-node-agents-{datacenter}"), rules: &rules };
+        self.sync_token(&accessor, "Agent token of the node agents", &policy, secret).await
+    }
+
     /// Creates the global token with which servers read upstreams in other datacenters for their pods, or revokes it.
     pub(super) async fn sync_upstream_token(&self, secret: Option<&str>) -> Result<(), ServerError> {
         let policy = Policy { name: "lictor-remote-upstreams", ..ANONYMOUS_READ };

@@ -3,6 +3,7 @@
 mod config;
 mod extra_config;
 mod network;
+pub(super) mod node_agents;
 mod policies;
 mod recovery_job;
 mod stateful_set;

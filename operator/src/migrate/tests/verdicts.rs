@@ -82,7 +82,9 @@ fn reference_to_the_release_is_a_warning() {
     assert_all_work(&with_env(&api(), node));
     for variables in [format!("{node}, {{name: A, value: '$(HOST_IP):8500'}}"), node.replace("HOST_IP", "CONSUL_HOST")]
     {
-        assert_worst(&with_env(&api(), &variables), Warning, "agent on its node");
+        assert_worst(&with_env(&api(), &variables), Warning, "spec.nodeAgents");
+        let agents = datacenter("profile: ConsulK8s, acl: {defaultPolicy: allow}, nodeAgents: {enabled: true}");
+        assert_all_work(&(with_env(&api(), &variables) + &agents));
     }
     let definition = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: \
         gateways.gateway.networking.k8s.io, labels: {chart: consul-helm}, annotations: {meta.helm.sh/release-name: mesh}}}";
@@ -94,6 +96,7 @@ fn call_that_leaves_the_datacenter_names_what_it_needs() {
     let caller = |upstream| meshed("web", &UPSTREAM.replace("api:9090", upstream), "");
     assert_worst(&caller("stock:9000:dc2"), Warning, "the datacenter \"dc2\"");
     assert_all_work(&caller("stock:9000:dc1"));
+    assert!(report(&caller("stock:9000")).skipped[0].contains("\"stock\""));
     assert_all_work(
         &(caller("stock:9000:dc2") + &datacenter("profile: ConsulK8s, federation: {secondaries: [{datacenter: dc2}]}")),
     );

@@ -7,7 +7,6 @@ use crate::migrate::Outcome::{self, Unsupported, Warning, Works};
 
 /// Sections that are off by default, and what happens if they are enabled.
 const FEATURES: &[(&str, Outcome, &str)] = &[
-    ("client", Unsupported, "no agent runs on the nodes: call the sidecar at 127.0.0.1:8500"),
     ("externalServers", Unsupported, "pods cannot join Consul's servers: peer with them, by 'lictor migrate peer'"),
     (
         "global.secretsBackend.vault",

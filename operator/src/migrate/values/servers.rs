@@ -47,6 +47,15 @@ pub(super) fn convert(values: &mut Conversion) {
     }
     values.carry("server", "spec.servers", &[("storageClass", "storage.storageClassName", Text)]);
     values.carry("server", "spec.servers", &POD_FIELDS);
+    if values.section("client", Some(false)) {
+        values.set("spec.nodeAgents.enabled", true);
+        values.carry("client", "spec.nodeAgents", &POD_FIELDS);
+        values.note(
+            Warning,
+            "client",
+            "the agents serve only HTTP on port 8500, and start once Consul's have freed it",
+        );
+    }
     expose(values);
     extra_config(values);
 }

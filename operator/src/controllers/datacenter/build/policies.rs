@@ -32,7 +32,7 @@ pub(super) fn disruption_budget(datacenter: &ConsulDatacenter) -> PodDisruptionB
     }
 }
 
-/// Opens gossip to servers and `allowedCIDRs`, and RPC also to gateways and to namespaces that allow injection. HTTPS is
+/// Opens gossip to servers, node agents and `allowedCIDRs`, and RPC also to gateways and to namespaces that allow injection. HTTPS is
 /// open to all, because it requires an ACL token, and so are HTTP and DNS if the spec enables them.
 ///
 /// Egress stays open: servers talk to the API server, whose address no policy can select.
@@ -46,7 +46,11 @@ pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
         ip_block: Some(IPBlock { cidr: cidr.clone(), except: None }),
         ..NetworkPolicyPeer::default()
     });
-    let members: Vec<_> = std::iter::once(servers).chain(networks).collect();
+    let agents = datacenter.spec.enabled_node_agents().map(|_| NetworkPolicyPeer {
+        pod_selector: Some(matching(names.node_agent_labels())),
+        ..NetworkPolicyPeer::default()
+    });
+    let members: Vec<_> = std::iter::once(servers).chain(agents).chain(networks).collect();
     let sidecars = namespaces.into_iter().map(|namespace| NetworkPolicyPeer {
         namespace_selector: Some(matching(BTreeMap::from([(
             "kubernetes.io/metadata.name".to_owned(),

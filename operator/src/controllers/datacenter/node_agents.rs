@@ -1,0 +1,166 @@
+//! Applies `spec.nodeAgents`, or removes what it created.
+//!
+//! Invariants
+//! - A failure here never fails the reconcile. It is reported in the condition `NodeAgentsReady`.
+//! - An object that the datacenter does not own is neither overwritten nor deleted.
+//! - The condition is stored before anything is created, and goes last. Without it there is nothing to remove.
+
+use std::time::{Duration, SystemTime};
+
+use http::Method;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt;
+use lictor_crds::v1alpha1::NodeAgents;
+use lictor_runtime::error_chain;
+use serde_json::{Value, json};
+
+use super::acl::Acls;
+use super::build::node_agents::{CONFIG, JOIN_TOKEN, config, daemon_set};
+use super::build::{Object, owned_secret};
+use super::conditions::{self, Condition};
+use super::status::Outcome;
+use super::{Pass, apply, keys};
+use crate::k8s::error::{ApiError, chain};
+use crate::servers::ServerError;
+
+const CONDITION: &str = "NodeAgentsReady";
+const JOIN_TOKENS: &str = "/v1/operator/join-token";
+/// Keys of the Secret that only the operator reads.
+const AGENT_TOKEN: &str = "agent-token";
+const JOIN_TOKEN_ID: &str = "join-token-id";
+/// A third of a join token's lifetime.
+const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// The reason and message of a condition that is False.
+struct Problem(&'static str, String);
+
+impl From<ApiError> for Problem {
+    fn from(error: ApiError) -> Self {
+        Self("ApplyFailed", chain(&error))
+    }
+}
+
+impl From<ServerError> for Problem {
+    fn from(error: ServerError) -> Self {
+        Self("ApplyFailed", format!("failed to sync the agents' tokens: {}", error_chain::format(&error)))
+    }
+}
+
+pub(super) async fn sync(pass: &Pass<'_>, outcome: &mut Outcome) {
+    let has_condition = conditions::previous(pass.datacenter, CONDITION).is_some();
+    let result = match (pass.datacenter.spec.enabled_node_agents(), &outcome.status.server_ca) {
+        (Some(agents), Some(ca_pem)) if has_condition => install(pass, agents, ca_pem).await,
+        (Some(_), _) => Err(waiting()),
+        (None, _) if !has_condition => return,
+        (None, _) => match remove(pass).await {
+            Ok(()) => return outcome.status.conditions.retain(|condition| condition.type_ != CONDITION),
+            Err(problem) => Err(problem),
+        },
+    };
+    outcome.conditions.push(match result {
+        Ok(()) => Condition::new(CONDITION, true, "Running", "every agent is ready"),
+        Err(Problem(reason, message)) => Condition::new(CONDITION, false, reason, message),
+    });
+}
+
+async fn install(pass: &Pass<'_>, agents: &NodeAgents, ca_pem: &str) -> Result<(), Problem> {
+    let name = pass.names.node_agent();
+    let (set, secret) = stored(pass).await?;
+    if !set.iter().map(|it| &it.metadata).chain(secret.iter().map(|it| &it.metadata)).all(|it| pass.owns(it)) {
+        return Err(Problem(
+            "NameTaken",
+            format!("the DaemonSet or Secret {name} belongs to something else: delete it"),
+        ));
+    }
+    sync_secret(pass, secret.as_ref(), ca_pem).await?;
+    let desired = daemon_set(pass.datacenter, agents, &pass.context.settings.image)
+        .map_err(|cause| Problem("InvalidPodTemplate", format!("invalid spec.nodeAgents.podTemplate: {cause}")))?;
+    let applied = apply::put(pass, &desired).await?;
+    let [ready, wanted] =
+        ["numberReady", "desiredNumberScheduled"].map(|it| applied.data["status"][it].as_u64().unwrap_or(0));
+    if ready == 0 || ready < wanted {
+        let advice = "the namespace must allow host ports, and port 8500 of each node must be free";
+        return Err(Problem("Pending", format!("{ready} of {wanted} agents are ready; {advice}")));
+    }
+    Ok(())
+}
+
+/// Also replaces a join token that is about to expire, or that a restore has removed.
+async fn sync_secret(pass: &Pass<'_>, secret: Option<&Secret>, ca_pem: &str) -> Result<(), Problem> {
+    let acls = Acls::of(pass).ok_or_else(waiting)?;
+    let agent_token = entry(secret, AGENT_TOKEN).unwrap_or_else(|| pass.context.random.uuid());
+    let store = async |id: &str, join_token: &str| {
+        let config = config(pass.datacenter, &agent_token).to_string();
+        let data = [
+            (CONFIG, &*config),
+            ("ca.crt", ca_pem),
+            (AGENT_TOKEN, &agent_token),
+            (JOIN_TOKEN, join_token),
+            (JOIN_TOKEN_ID, id),
+        ];
+        apply::put(pass, &Object::of(&owned_secret(pass.datacenter, pass.names.node_agent(), &keys::secret(data))))
+            .await
+    };
+    let current = join_token(pass, secret).await?;
+    match (&current, entry(secret, JOIN_TOKEN)) {
+        (Some((id, end)), Some(token)) if *end > pass.now + RENEW_BEFORE => drop(store(id, &token).await?),
+        _ => {
+            let created = call(pass, Method::PUT, "", json!({ "Reusable": true })).await?;
+            let [id, token] = ["ID", "SecretID"].map(|field| created[field].as_str().unwrap_or_default());
+            let stored = store(id, token).await;
+            revoke(pass, if stored.is_ok() { current.map(|(old, _)| old) } else { Some(id.to_owned()) }).await?;
+            stored?;
+        }
+    }
+    Ok(acls.sync_node_agent_token(&pass.datacenter.spec.datacenter, Some(&agent_token)).await?)
+}
+
+async fn remove(pass: &Pass<'_>) -> Result<(), Problem> {
+    let name = pass.names.node_agent();
+    let (set, secret) = stored(pass).await?;
+    if let Some(set) = set.filter(|it| pass.owns(&it.metadata)) {
+        let deleted = pass.api::<DaemonSet>().delete(&name, &apply::same_uid(set.uid())).await;
+        deleted.map_err(ApiError::of("delete DaemonSet", &name))?;
+    }
+    Acls::of(pass).ok_or_else(waiting)?.sync_node_agent_token(&pass.datacenter.spec.datacenter, None).await?;
+    if let Some(secret) = secret.filter(|it| pass.owns(&it.metadata)) {
+        revoke(pass, join_token(pass, Some(&secret)).await?.map(|(id, _)| id)).await?;
+        let deleted = pass.api::<Secret>().delete(&name, &apply::same_uid(secret.uid())).await;
+        deleted.map_err(ApiError::of("delete Secret", &name))?;
+    }
+    Ok(())
+}
+
+async fn stored(pass: &Pass<'_>) -> Result<(Option<DaemonSet>, Option<Secret>), ApiError> {
+    let name = pass.names.node_agent();
+    let set = pass.api::<DaemonSet>().get_opt(&name).await.map_err(ApiError::of("read DaemonSet", &name))?;
+    Ok((set, pass.api::<Secret>().get_opt(&name).await.map_err(ApiError::of("read Secret", &name))?))
+}
+
+fn entry(secret: Option<&Secret>, key: &str) -> Option<String> {
+    String::from_utf8(secret?.data.as_ref()?.get(key)?.0.clone()).ok().filter(|it| !it.is_empty())
+}
+
+/// The ID and the expiry of the Secret's join token, if the servers have it.
+async fn join_token(pass: &Pass<'_>, secret: Option<&Secret>) -> Result<Option<(String, SystemTime)>, Problem> {
+    let Some(id) = entry(secret, JOIN_TOKEN_ID) else { return Ok(None) };
+    let listed = call(pass, Method::GET, "", Value::Null).await?;
+    let token = listed.as_array().into_iter().flatten().find(|it| it["ID"] == id);
+    let end = token.and_then(|it| it["ExpirationTime"].as_str()?.parse::<jiff::Timestamp>().ok());
+    Ok(end.map(|end| (id, SystemTime::UNIX_EPOCH + end.as_duration().unsigned_abs())))
+}
+
+async fn revoke(pass: &Pass<'_>, id: Option<String>) -> Result<(), Problem> {
+    let Some(id) = id else { return Ok(()) };
+    call(pass, Method::DELETE, &format!("/{id}"), Value::Null).await.map(drop)
+}
+
+async fn call(pass: &Pass<'_>, method: Method, suffix: &str, body: Value) -> Result<Value, Problem> {
+    let (servers, leader) = pass.leader().ok_or_else(waiting)?;
+    Ok(servers.at(leader).send(method, &format!("{JOIN_TOKENS}{suffix}"), body).await?)
+}
+
+fn waiting() -> Problem {
+    Problem("Pending", "waiting for the servers".to_owned())
+}
