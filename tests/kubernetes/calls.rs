@@ -121,7 +121,7 @@ impl Job {
 }
 
 impl Tally {
-    fn parse(output: &str) -> Outcome<Self> {
+    pub(crate) fn parse(output: &str) -> Outcome<Self> {
         let slowest = output.lines().find_map(|line| line.strip_prefix("slowest_ms ")?.parse().ok());
         let slowest = Duration::from_millis(slowest.ok_or_else(|| format!("the load printed no result: {output}"))?);
         let entries = |outcome: &str| {

@@ -27,6 +27,7 @@ mod link;
 mod login;
 mod manifests;
 mod mesh;
+mod migration;
 mod observation;
 mod old_sidecar;
 mod operations;
@@ -347,6 +348,20 @@ fn peering() {
 fn wan_gateways() {
     let phases = [IMAGES, NODE, phase("federate", 1500, federation::through_gateways)];
     suite::run("wan_gateways", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn migration() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("move", 700, migration::guide::shop_moves),
+        phase("verdicts", 900, migration::verdicts::hold_in_the_cluster),
+        phase("zones", 300, migration::calls_stay_in_their_zone).needs_three_nodes(),
+        phase("agents", 700, migration::node_agents::serve_their_nodes),
+    ];
+    suite::run("migration", CLUSTER, &phases);
 }
 
 #[test]

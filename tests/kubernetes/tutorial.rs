@@ -108,7 +108,7 @@ fn run(harness: &Harness, command: &str, expected: &str) -> Outcome {
     if is_retried { harness.eventually("the documented output", RETRY_TIMEOUT, once) } else { once() }
 }
 
-fn read(path: &str) -> Outcome<String> {
+pub(crate) fn read(path: &str) -> Outcome<String> {
     fs::read_to_string(repository().join(path)).map_err(|error| format!("failed to read {path}: {error}"))
 }
 
@@ -126,7 +126,7 @@ fn steps(markdown: &str) -> Vec<Step> {
 }
 
 /// Returns the content of each fenced block in this language.
-fn code_blocks<'a>(markdown: &'a str, language: &str) -> Vec<&'a str> {
+pub(crate) fn code_blocks<'a>(markdown: &'a str, language: &str) -> Vec<&'a str> {
     let blocks = markdown.split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
 }
