@@ -384,16 +384,8 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
         told: Box::new(move |listener, chain| expiries.track(listener, chain)),
     };
     let listeners = crate::peering::open_listeners(&core.datacenter, &agent, own, resolver, tasks).await?;
-    Ok(Server {
-        agent,
-        doors: listeners,
-        rpc,
-        material: rpc_material,
-        rpc_files,
-        config_entries,
-        core,
-        tasks: tasks.clone(),
-    })
+    let tasks = tasks.clone();
+    Ok(Server { agent, doors: listeners, rpc, material: rpc_material, rpc_files, config_entries, core, tasks })
 }
 
 fn follow_server_roots(files: Arc<FilesInForce>, trust: Arc<RpcTrust>, tasks: &Tasks) {

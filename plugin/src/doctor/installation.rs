@@ -28,9 +28,12 @@ pub(super) async fn definitions(cluster: &Cluster) -> Result<Vec<Check>> {
     };
     let ours = lictor_crds::files().into_iter().map(|(_, yaml)| serde_saphyr::from_str::<Value>(&yaml));
     let ours: Vec<Value> = ours.collect::<Result<_, _>>().map_err(Error::during("parse the built-in CRDs"))?;
-    let mut checks = vec![compare(&try_join_all(ours.into_iter().map(read)).await?)];
-    let all = api.list_metadata(&ListParams::default()).await.map_err(Error::during("list the CRDs"))?;
-    let owned = lictor_operator::migrate::owned_definitions(all.iter().map(|it| &it.metadata));
+    let pairs = try_join_all(ours.into_iter().map(read)).await?;
+    let mut checks = vec![compare(&pairs)];
+    let (_, gateways) = read(json!({ "metadata": { "name": "gateways.gateway.networking.k8s.io" } })).await?;
+    let installed = pairs.into_iter().filter_map(|(_, installed)| installed).chain(gateways);
+    let metadata: Vec<_> = installed.filter_map(|it| typed(&it["metadata"]).ok()).collect();
+    let owned = lictor_operator::migrate::owned_definitions(&metadata);
     checks.extend(owned.into_iter().map(|it| Check::warning("crds", it, "follow \"Remove consul-k8s\" in the manual")));
     Ok(checks)
 }

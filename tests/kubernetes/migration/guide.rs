@@ -43,7 +43,7 @@ pub(crate) fn shop_moves(Fixture { harness, .. }: &Fixture) -> Outcome {
     };
     let image = LictorImage::from_env()?.helm_values()?;
     let page = read(PAGE)?.replace("helm install lictor", &format!("helm install --set {image} lictor"));
-    let [install, switch, remove, ..] = code_blocks(&page, "sh")[..] else {
+    let [install, switch, remove, migrate_storage] = code_blocks(&page, "sh")[..] else {
         return Err(format!("{PAGE} lacks a step"));
     };
     let doctor = || plugin::run(harness, plugin::QUICK, &["doctor", "-n", SYSTEM]).map(|(_, output)| output.out);
@@ -64,6 +64,7 @@ pub(crate) fn shop_moves(Fixture { harness, .. }: &Fixture) -> Outcome {
 
     let load = harness.start_load_from_node("remove", &url, RATE)?;
     shell(harness, remove)?;
+    upgrade_definition(harness, migrate_storage)?;
     load.wait_for(harness, 50)?;
     harness.log(&format!("summary: the removal: {}", load.stop_without_loss(harness)?));
     let left = harness.kubectl(&["get", "deployments", "-n", "consul", "-o=name"])?;
@@ -74,6 +75,29 @@ pub(crate) fn shop_moves(Fixture { harness, .. }: &Fixture) -> Outcome {
     harness
         .kubectl(&["delete", "-n", SHOP, "gateway/edge", "serviceintentions/cart", "deployment/cart", "--timeout=30s"])
         .map(drop)
+}
+
+/// The current CRD applies only once `commands` have moved the resources off `v1alpha2`.
+fn upgrade_definition(harness: &Harness, commands: &str) -> Outcome {
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let store_as = |stored: &str| {
+        let version = |name| json!({"name": name, "served": true, "storage": name == stored, "schema": schema});
+        let patch = json!({"spec": {"versions": (["v1alpha2", "v1beta1", "v1"].map(version))}}).to_string();
+        harness.kubectl(&["patch", "crd/referencegrants.gateway.networking.k8s.io", "--type=merge", "-p", &patch])
+    };
+    store_as("v1alpha2")?;
+    let from = json!([{"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "namespace": "consul"}]);
+    let grant = json!({"from": from, "to": [{"group": "", "kind": "Service"}]});
+    harness.apply(&manifests::object("gateway.networking.k8s.io/v1beta1", "ReferenceGrant", SHOP, "routes", grant))?;
+    let file = format!("{}/gateway.networking.k8s.io_referencegrants.yaml", upstream::crds("standard")?);
+    let upgrade = || harness.kubectl(&["apply", "--server-side", "--force-conflicts", "-f", &file]);
+    if !upgrade().is_err_and(|error| error.contains("storedVersions")) {
+        return Err("the stored version does not block the upgrade".to_owned());
+    }
+    store_as("v1beta1")?;
+    shell(harness, commands)?;
+    upgrade()?;
+    harness.kubectl(&["get", "-n", SHOP, "referencegrant/routes"]).map(drop)
 }
 
 fn shell(harness: &Harness, commands: &str) -> Outcome<String> {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{INJECT, edit_datacenter, gateway, meshed, namespace, route};
 use crate::{
     Fixture,
+    conformance::upstream,
     harness::{Harness, Outcome, parse},
     manifests::{self, SYSTEM, Workload},
     plugin, seconds,
@@ -37,8 +38,10 @@ pub(crate) fn hold_in_the_cluster(Fixture { harness, .. }: &Fixture) -> Outcome 
     setup.apply([api.account(), plain.account(), manifests::service_account(CHECKED, "web"), api.service()])?;
     setup.apply([api.deployment(1), plain.deployment(1)])?;
     calls_in_the_mesh(&mut setup)?;
+    calls_of_consul(&mut setup)?;
     calls_from_outside(&mut setup)?;
     refusals(&mut setup)?;
+    tcp_route_is_read_from_the_cluster(harness)?;
     edit_datacenter(harness, &json!({"gateways": null}))?;
     harness.kubectl(&["delete", "namespace", CHECKED, "--wait=false"]).map(drop)
 }
@@ -70,7 +73,45 @@ fn calls_in_the_mesh(setup: &mut Setup<'_>) -> Outcome {
     if !tally.failures.iter().any(|(count, error)| *count > 10 && error.contains("429")) {
         return Err(format!("the rate limit does not apply: {tally}"));
     }
+    setup.step([defaults("envoyExtensions", json!([{"name": "builtin/ext-authz"}]))], "unsupported", API)?;
+    setup.step([defaults("externalAuth", json!({"localPort": 8080}))], "works", API)?;
     setup.remove("ServiceDefaults/api")
+}
+
+/// The servers by the chart's name, a synced Service, and a host behind a terminating gateway.
+fn calls_of_consul(setup: &mut Setup<'_>) -> Outcome {
+    const SERVERS: (&str, &str) = ("plain", "http://consul-server.lictor-system:8500/v1/status/leader");
+    const SYNCED: (&str, &str) = ("web", "http://plain-checked.service.consul:8080/");
+    let harness = setup.harness;
+    let metadata = json!({"name": "settings", "namespace": CHECKED});
+    setup.step(
+        [json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"url": SERVERS.1}})],
+        "warning",
+        SERVERS,
+    )?;
+    edit_datacenter(harness, &json!({"expose": {"aliases": ["consul-server"], "http": true}}))?;
+    setup.step([], "works", SERVERS)?;
+
+    let mut synced = meshed(CHECKED, "plain").service();
+    synced["metadata"]["annotations"] = json!({"consul.hashicorp.com/service-sync": "true"});
+    setup.step([synced], "warning", SYNCED)?;
+    edit_datacenter(harness, &json!({"sync": {"toCatalog": {"byDefault": false}}}))?;
+    setup.step([], "works", SYNCED)?;
+
+    let address = harness.pod(CHECKED, "plain")?.address;
+    let host = ("web", &*format!("http://{address}:8080/"));
+    let destination = json!({"protocol": "tcp", "destination": {"addresses": [address], "port": 8080}});
+    let linked = manifests::config("TerminatingGateway", SYSTEM, "egress", json!({"services": [{"name": "host"}]}));
+    setup.apply([manifests::config("ServiceDefaults", SYSTEM, "host", destination), linked])?;
+    setup.step([manifests::allow(SYSTEM, "host", &["web"])], "warning", host)?;
+    edit_datacenter(
+        harness,
+        &json!({"gateways": {"terminating": [{"name": "egress", "parameters": {"replicas": 1}}]}}),
+    )?;
+    setup.step([], "works", host)?;
+    setup.remove("ServiceIntentions/host")?;
+    setup.step([], "warning", host)?;
+    setup.remove("TerminatingGateway/egress")
 }
 
 fn calls_from_outside(setup: &mut Setup<'_>) -> Outcome {
@@ -83,6 +124,12 @@ fn calls_from_outside(setup: &mut Setup<'_>) -> Outcome {
     setup.step([namesake, gateway(CHECKED, "front", "consul"), allow(&["web", "front"])], "warning", GATEWAY)?;
     setup.remove("Service/front")?;
     setup.step([], "works", GATEWAY)?;
+    let extensions = json!({"envoyExtensions": [{"name": "builtin/lua", "required": true, "arguments": {"proxyType": "api-gateway"}}]});
+    setup.step([manifests::config("ServiceDefaults", CHECKED, "front", extensions)], "unsupported", GATEWAY)?;
+    setup.remove("ServiceDefaults/front")?;
+    setup.step([], "works", GATEWAY)?;
+    setup.step([route(CHECKED, "front", "absent")], "warning", GATEWAY)?;
+    setup.step([route(CHECKED, "front", "api")], "works", GATEWAY)?;
     setup.step([allow(&["web"])], "warning", GATEWAY)?;
     setup.remove("HTTPRoute/front")?;
 
@@ -92,6 +139,9 @@ fn calls_from_outside(setup: &mut Setup<'_>) -> Outcome {
     setup.step([allow(&["web"])], "warning", INGRESS)?;
     setup.remove("IngressGateway/ingress-gateway")?;
 
+    let backend = json!({"defaultBackend": {"service": {"name": "api", "port": {"number": 80}}}});
+    setup.step([manifests::object("networking.k8s.io/v1", "Ingress", CHECKED, "www", backend)], "warning", OUTSIDE)?;
+    setup.remove("Ingress/www")?;
     let mut node_port = meshed(CHECKED, "api").service();
     node_port["spec"]["type"] = "NodePort".into();
     setup.step([node_port], "warning", OUTSIDE)?;
@@ -104,7 +154,10 @@ fn refusals(setup: &mut Setup<'_>) -> Outcome {
     reserved_port["spec"]["containers"][0]["ports"][0]["containerPort"] = 20000.into();
     let mut alpha = gateway(CHECKED, "old", "consul");
     alpha["apiVersion"] = "gateway.networking.k8s.io/v1alpha2".into();
+    let namesake = meshed("default", "api");
+    setup.apply([namesake.account()])?;
     for object in [
+        namesake.pod(),
         reserved_port,
         alpha,
         Workload { service_account: "default", ..meshed(CHECKED, "anonymous") }.pod(),
@@ -119,6 +172,15 @@ fn refusals(setup: &mut Setup<'_>) -> Outcome {
         setup.require_verdict("refused")?;
     }
     Ok(())
+}
+
+fn tcp_route_is_read_from_the_cluster(harness: &Harness) -> Outcome {
+    let definition = format!("{}/gateway.networking.k8s.io_tcproutes.yaml", upstream::crds("standard")?);
+    harness.kubectl(&["apply", "--server-side", "-f", &definition])?;
+    let mut tcp = route(CHECKED, "front", "absent");
+    tcp["kind"] = "TCPRoute".into();
+    harness.eventually("the CRD", seconds(20), || harness.apply(&tcp))?;
+    plugin::check(harness, "migrate check", 2, "Service checked/absent").map(drop)
 }
 
 fn config(kind: &str, spec: Value) -> Value {
@@ -150,8 +212,10 @@ impl Setup<'_> {
     }
 
     fn remove(&mut self, object: &str) -> Outcome {
-        self.objects.remove(object);
-        self.harness.kubectl(&["delete", "-n", CHECKED, object]).map(drop)
+        let removed = self.objects.remove(object).unwrap_or_default();
+        self.harness
+            .kubectl(&["delete", "-n", removed["metadata"]["namespace"].as_str().unwrap_or(CHECKED), object])
+            .map(drop)
     }
 
     fn require_verdict(&self, verdict: &str) -> Outcome {

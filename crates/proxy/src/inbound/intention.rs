@@ -217,8 +217,9 @@ impl Reauthorize for Rules {
     fn allows(&self, caller: &SpiffeId, head: &Parts) -> bool {
         let allows = |rules: &Self, caller| {
             // Like a TCP connection, another protocol passes only while no rule needs HTTP.
+            let escapes_rules = rules.needs_http && message::is_other_upgrade(head);
             !matches!(rules.guarding, Guarding::Denied(_))
-                && !(rules.needs_http && message::is_other_upgrade(head))
+                && !escapes_rules
                 && rules.authorize_request(caller, head).is_some()
         };
         match head.extensions.get::<PeerCall>() {
