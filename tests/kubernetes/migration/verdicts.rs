@@ -40,6 +40,7 @@ pub(crate) fn hold_in_the_cluster(Fixture { harness, .. }: &Fixture) -> Outcome 
     calls_in_the_mesh(&mut setup)?;
     calls_of_consul(&mut setup)?;
     calls_from_outside(&mut setup)?;
+    defaults_of_the_chart(&mut setup)?;
     refusals(&mut setup)?;
     tcp_route_is_read_from_the_cluster(harness)?;
     edit_datacenter(harness, &json!({"gateways": null}))?;
@@ -75,6 +76,16 @@ fn calls_in_the_mesh(setup: &mut Setup<'_>) -> Outcome {
     }
     setup.step([defaults("envoyExtensions", json!([{"name": "builtin/ext-authz"}]))], "unsupported", API)?;
     setup.step([defaults("externalAuth", json!({"localPort": 8080}))], "works", API)?;
+    let l7 = |action: &str| {
+        let source = json!({"name": "web", "permissions": [{"action": action, "http": {"pathPrefix": "/"}}]});
+        config("ServiceIntentions", json!({"destination": {"name": "api"}, "sources": [source]}))
+    };
+    let router = config("ServiceRouter", json!({"routes": [{"destination": {"service": "api"}}]}));
+    setup.step([router, l7("deny")], "warning", API)?;
+    setup.step([l7("allow")], "works", API)?;
+    setup.remove("ServiceRouter/api")?;
+    setup.step([allow(&["other"])], "warning", API)?;
+    setup.step([allow(&["*"])], "works", API)?;
     setup.remove("ServiceDefaults/api")
 }
 
@@ -146,7 +157,34 @@ fn calls_from_outside(setup: &mut Setup<'_>) -> Outcome {
     node_port["spec"]["type"] = "NodePort".into();
     setup.step([node_port], "warning", OUTSIDE)?;
     setup.apply([manifests::config("Mesh", CHECKED, "mesh", json!({"allowEnablingPermissiveMutualTLS": true}))])?;
-    setup.step([config("ServiceDefaults", json!({"mutualTLSMode": "permissive"}))], "works", OUTSIDE)
+    setup.step([config("ServiceDefaults", json!({"mutualTLSMode": "permissive"}))], "works", OUTSIDE)?;
+    setup.remove("ServiceDefaults/api")?;
+    setup.step([], "warning", OUTSIDE)?;
+    let annotations = &[INJECT, ("consul.hashicorp.com/transparent-proxy-exclude-inbound-ports", "8080")];
+    setup.step([Workload { annotations, ..meshed(CHECKED, "api") }.deployment(1)], "works", OUTSIDE)
+}
+
+/// What the values of a release without ACLs, with `connectInject.default` and with `client.enabled` become.
+fn defaults_of_the_chart(setup: &mut Setup<'_>) -> Outcome {
+    let harness = setup.harness;
+    let node = harness.kubectl(&["get", "pods", "-n", CHECKED, "-o=jsonpath={.items[0].status.hostIP}"])?;
+    let agent = ("web", &*format!("http://{node}:8500/v1/agent/self"));
+    setup.remove("Service/plain")?;
+    let mut labelled = namespace(CHECKED);
+    labelled["metadata"]["labels"] = json!({"lictor.dev/inject": "enabled"});
+    let mut web =
+        Workload { annotations: &[(UPSTREAMS, "api:9090")], ..meshed(CHECKED, "web") }.pure_client().deployment(1);
+    web["spec"]["template"]["spec"]["containers"][0]["env"] =
+        json!([{"name": "CONSUL_HOST", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}}]);
+    setup.step([labelled, web, allow(&["other"])], "warning", agent)?;
+    let acl = json!({"defaultPolicy": "allow", "defaultIntention": "allow"});
+    edit_datacenter(harness, &json!({"acl": acl, "nodeAgents": {"enabled": true}}))?;
+    setup.step([], "works", UPSTREAM)?;
+    setup.step([], "works", agent)?;
+    edit_datacenter(harness, &json!({"acl": null, "nodeAgents": null}))?;
+    harness.kubectl(&["wait", "-n", SYSTEM, "--for=delete", "daemonset/dc1-agent", "--timeout=40s"])?;
+    // The default is back only once the server has restarted.
+    setup.step([], "warning", UPSTREAM)
 }
 
 fn refusals(setup: &mut Setup<'_>) -> Outcome {
