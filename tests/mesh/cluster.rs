@@ -114,12 +114,16 @@ impl Cluster {
     /// Runs `change` while a connection to the peer is open, and waits until that is closed.
     pub(crate) async fn is_cut_by(&self, change: impl Future) {
         self.calls(REMOTE, "/", " 200").await;
-        let mut open = TcpStream::connect((self.agent.address.as_str(), REMOTE)).await.expect("a connection");
+        self.closes(REMOTE, change).await;
+        self.calls(REMOTE, "/", CLOSED).await;
+    }
+
+    pub(crate) async fn closes(&self, port: u16, change: impl Future) {
+        let mut open = TcpStream::connect((self.agent.address.as_str(), port)).await.expect("a connection");
         open.write_all(b"GET / HTTP/1.1\r\nhost: api\r\n\r\n").await.expect("a request");
         open.read_u8().await.expect("a response");
         change.await;
         let _either = tokio::time::timeout(START_LIMIT, open.read_to_end(&mut Vec::new())).await.expect("it is closed");
-        self.calls(REMOTE, "/", CLOSED).await;
     }
 }
 

@@ -65,6 +65,10 @@ async fn rate_limit_applies_to_requests_by_path_and_to_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn header_limit_applies_and_missing_extension_denies_if_required() {
     let cluster = start().await;
+    // The caller's sidecar pools a connection under the first limit.
+    cluster.write(defaults("http", "MaxRequestHeadersKB", json!(4))).await;
+    cluster.calls(LOCAL, &format!("/ -H x-large:{}", "x".repeat(5000)), " 431").await;
+    cluster.calls(LOCAL, "/", " 200").await;
     cluster.write(defaults("http", "MaxRequestHeadersKB", json!(1))).await;
     cluster.calls(LOCAL, &format!("/ -H x-large:{}", "x".repeat(2000)), " 431").await;
     for (service, listener, denied) in [("api", "inbound", " 500"), ("web", "outbound", " 503")] {
@@ -75,5 +79,15 @@ async fn header_limit_applies_and_missing_extension_denies_if_required() {
             cluster.write(entry).await;
             cluster.calls(LOCAL, "/", expected).await;
         }
+    }
+}
+
+/// A caller's sidecar that learns the protocol first pools a connection that the called sidecar proxies as bytes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connection_from_before_the_protocol_evades_no_limit() {
+    let rate = json!({"InstanceLevel": {"RequestsPerSecond": 100}});
+    for (field, value) in [("MaxRequestHeadersKB", json!(1)), ("RateLimits", rate)] {
+        let cluster = start().await;
+        cluster.closes(LOCAL, cluster.write(defaults("http", field, value))).await;
     }
 }

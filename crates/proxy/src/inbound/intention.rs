@@ -70,6 +70,17 @@ pub(crate) enum Access {
     Audited,
 }
 
+/// Why a connection is proxied as bytes.
+#[derive(Clone, Copy)]
+pub(crate) enum Opaque {
+    /// It is not to the service's main port.
+    OtherPort,
+    /// The service's protocol was `tcp` when it opened.
+    TcpService,
+    /// The service has an HTTP protocol, and the client sent something else.
+    Undetected,
+}
+
 struct Decision {
     /// `SOURCE => DESTINATION`.
     intention: String,
@@ -341,17 +352,33 @@ impl Intentions {
         self.current().unwrap_or_default()
     }
 
-    /// Waits until an update denies a TCP connection of `caller`, and returns the reason. One that `was_undetected`
-    /// on an HTTP service is denied as soon as the service needs HTTP.
-    pub(crate) async fn until_denied(&mut self, caller: &SpiffeId, was_undetected: bool) -> String {
+    /// Waits until an update denies a TCP connection of `caller`, and returns the reason.
+    pub(crate) async fn until_denied(&mut self, caller: &SpiffeId, opaque: Opaque) -> String {
         loop {
             let rules = self.next().await;
             if let Err(reason) = rules.authorize(caller) {
                 return reason;
             }
-            if was_undetected && rules.needs_http {
+            let evades_rules = match opaque {
+                Opaque::OtherPort => false,
+                Opaque::Undetected => rules.needs_http,
+                Opaque::TcpService => {
+                    rules.settings.protocol.is_http() && (rules.needs_http || rules.settings.max_headers_kb.is_some())
+                }
+            };
+            if evades_rules {
                 return "the connection does not carry HTTP, and the service now has L7 intentions or guards".into();
             }
+        }
+    }
+
+    /// Waits until the limit on request heads differs from `current`.
+    pub(crate) async fn until_head_limit_changes(&self, current: Option<u32>) {
+        let differs =
+            |rules: &Option<Arc<Rules>>| rules.as_ref().is_some_and(|it| it.settings.max_headers_kb != current);
+        if self.rules.clone().wait_for(differs).await.is_err() {
+            // The proxy is shutting down and closes connections itself.
+            std::future::pending::<()>().await;
         }
     }
 }
@@ -524,11 +551,11 @@ mod tests {
         assert!(intentions.authorize(&caller).is_err());
         publisher.publish(rules(vec![], true));
         assert!(intentions.authorize(&caller).is_ok());
-        assert!(intentions.until_denied(&caller, false).now_or_never().is_none());
+        assert!(intentions.until_denied(&caller, Opaque::TcpService).now_or_never().is_none());
         publisher.publish(rules(vec![intention("other", "web", Action::Deny)], true));
-        assert!(intentions.until_denied(&caller, false).now_or_never().is_none());
+        assert!(intentions.until_denied(&caller, Opaque::TcpService).now_or_never().is_none());
         publisher.publish(rules(vec![intention("api", "web", Action::Deny)], true));
-        assert!(intentions.until_denied(&caller, false).now_or_never().is_some());
+        assert!(intentions.until_denied(&caller, Opaque::TcpService).now_or_never().is_some());
     }
 
     #[test]

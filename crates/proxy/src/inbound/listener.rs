@@ -33,7 +33,7 @@ use super::exposed;
 use super::failures::{InboundCall, edge_of};
 use super::guard::Guarding;
 use super::http::{Application, Authorizer};
-use super::intention::{Access, Intentions, Rules};
+use super::intention::{Access, Intentions, Opaque, Rules};
 use super::mesh_ports::{MeshPorts, Port};
 use super::opening::Opening;
 use super::screen::Screened;
@@ -371,9 +371,14 @@ impl Inbound {
         if is_audited {
             connection.mark_audited();
         }
+        let opaque = match port {
+            Port::Main if is_http_service => Opaque::Undetected,
+            Port::Main => Opaque::TcpService,
+            _ => Opaque::OtherPort,
+        };
         let cut = async {
             tokio::select! {
-                reason = intentions.until_denied(&peer, is_http_service) => {
+                reason = intentions.until_denied(&peer, opaque) => {
                     is_denied = true;
                     tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that is now denied");
                     self.call(caller, Some(&peer), port).record(FailureCause::Denied, &reason);
@@ -431,8 +436,9 @@ impl Inbound {
             tasks: self.tasks.clone(),
             head_max: rules.settings.max_headers_kb.map_or(HEAD_MAX, |limit| limit as usize * 1024),
         };
+        let refusing = pin!(self.refusing_requests(rules.settings.max_headers_kb));
         drop((rules, own));
-        let (ended, refusing) = (pin!(self.ended()), pin!(self.refusing_requests()));
+        let ended = pin!(self.ended());
         tokio::select! {
             biased;
             () = when_woken(ended) => {}
@@ -574,8 +580,10 @@ impl Inbound {
     }
 
     /// Completes when a caller should send its next requests to another instance.
-    async fn refusing_requests(&self) {
+    async fn refusing_requests(&self, max_headers_kb: Option<u32>) {
         tokio::select! {
+            // A connection retains its first limit, and callers pool it indefinitely.
+            () = self.intentions.until_head_limit_changes(max_headers_kb) => {}
             () = self.drain.reached(Phase::Refusing) => {}
             () = self.ports.closed(self.main_port), if self.application.socket(self.main_port).is_none() => {}
         }
