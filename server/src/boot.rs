@@ -128,6 +128,7 @@ impl RunningAgent {
     pub fn set_extensions(&self, extensions: lictor_config::Extensions) {
         if let Mode::Server(server) = &self.mode {
             *server.core.datacenter.options.extensions.write() = extensions;
+            server.core.datacenter.options.reloaded.notify_one();
         }
     }
 

@@ -47,7 +47,7 @@ fn remedy(what: &str, is_root_given: bool) -> &'static str {
         }
         // The leader rotates them long before the first threshold.
         MESH_ROOT | MESH_INTERMEDIATE => {
-            "the leader should have rotated it already; check the leader's log for warnings"
+            "the leader should have rotated it already; check `lictor connect ca status` and the leader's log"
         }
         _ => "renew it before it expires",
     }

@@ -167,6 +167,8 @@ fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {
         ("state.kv_entries", usage.keys as f64),
     ];
     gauges.extend(ca_expiries(datacenter));
+    let is_waiting = store.issuer().is_some_and(|it| it.request.is_some() || !it.error.is_empty());
+    gauges.push(("mesh.issuer.waiting", f64::from(u8::from(is_waiting))));
     gauges.extend(datacenter.watch_gauges());
     let (sidecars, share) = datacenter.sidecars.connected_and_share();
     let limit = crate::rpc::AGENTS_MAX as f64;

@@ -284,7 +284,9 @@ impl ServerDatacenter {
         let store = self.published.load();
         let record = stored_ca(&store)?;
         let shape = ca::shape(&record.settings.clone().unwrap_or_default());
-        let chain_pem = ca::opened(record, &self.seal)?
+        let authority = ca::opened(record, &self.seal)?;
+        authority.check_room_for_secondaries().map_err(|error| ApiError::failed(error.to_string()))?;
+        let chain_pem = authority
             .sign_intermediate(shape, request_text(csr)?, datacenter, self.clock.now(), &*self.rng)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
         tracing::info!(datacenter, "signed an intermediate CA for a secondary datacenter");

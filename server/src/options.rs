@@ -21,6 +21,8 @@ pub(crate) struct ServerOptions {
     pub(crate) memory_bytes: Option<u64>,
     /// Read at each use, because a reload replaces them.
     pub(crate) extensions: Arc<RwLock<Extensions>>,
+    /// Wakes the CA's leader task when `extensions` are replaced.
+    pub(crate) reloaded: Arc<tokio::sync::Notify>,
 }
 
 impl ServerOptions {
@@ -32,6 +34,7 @@ impl ServerOptions {
             is_wan_relay_disabled: !config.wan_relay_enabled,
             memory_bytes: None,
             extensions: Arc::default(),
+            reloaded: Arc::default(),
         }
     }
 

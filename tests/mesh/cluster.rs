@@ -23,7 +23,8 @@ pub(crate) const VIA_OWN_GATEWAY: u16 = 9002;
 pub(crate) const CLOSED: &str = " 000";
 
 pub(crate) struct Cluster {
-    processes: Vec<Child>,
+    /// Killed with the cluster.
+    pub(crate) processes: Vec<Child>,
     pub(crate) api: Api,
     pub(crate) agent: Agent,
     directory: tempfile::TempDir,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{CLOSED, Cluster, LOCAL, REMOTE, VIA_OWN_GATEWAY};
 
-const SETTINGS: &str = r#"-hcl=federation { through_mesh_gateways = true } primary_datacenter = "east"
+pub(crate) const SETTINGS: &str = r#"-hcl=federation { through_mesh_gateways = true } primary_datacenter = "east"
     insecure = true gossip_wan { probe_interval = "1s" probe_timeout = "800ms" }"#;
 
 async fn reaches(from: &Cluster, datacenter: &str) {

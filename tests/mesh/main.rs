@@ -8,6 +8,7 @@ mod federation;
 mod gateway;
 mod gateways;
 mod guards;
+mod issuers;
 mod machines;
 mod migration;
 mod peering;

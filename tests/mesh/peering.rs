@@ -18,7 +18,7 @@ async fn start(name: &'static str, peer: &str, protocol: &str) -> Cluster {
     cluster
 }
 
-async fn peered(protocol: &str) -> [Cluster; 2] {
+pub(crate) async fn peered(protocol: &str) -> [Cluster; 2] {
     let (east, west) = tokio::join!(start("east", "west", protocol), start("west", "east", protocol));
     Api::peer(&east.api, &west.api).await;
     let dialled = &west.api.get("/v1/peering/east").await["PeerServerAddresses"];

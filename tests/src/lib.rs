@@ -2,6 +2,7 @@
 
 pub mod cgroup;
 pub mod child;
+pub mod company;
 pub mod conda;
 pub mod consul;
 pub mod debian;
@@ -16,6 +17,7 @@ pub mod released;
 pub mod size;
 pub mod skip;
 pub mod tools;
+pub mod vault;
 
 pub use lictor_eventually::{blocking, eventually, holds};
 pub use process::{Agent, TestCluster};

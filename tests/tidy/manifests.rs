@@ -60,6 +60,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "identity",
             "gossip",
             "rpc",
+            "client",
             "config",
             "agent-core",
             "agent",

@@ -2,6 +2,7 @@
 
 mod envoy;
 mod expose;
+mod issuer;
 mod proxy;
 mod redirect_traffic;
 mod registration;
@@ -42,6 +43,8 @@ pub(crate) enum CaCommand {
     GetConfig(ApiFlags),
     /// Update the CA configuration
     SetConfig(SetConfigFlags),
+    #[command(flatten)]
+    Issuer(issuer::IssuerCommand),
 }
 
 /// Flags of `lictor connect ca set-config`.
@@ -82,6 +85,7 @@ async fn run_ca(command: CaCommand) -> Result<Output, Failure> {
     match command {
         CaCommand::Roots(flags) => roots(&Api::connect(&flags.api)?, flags.pem).await,
         CaCommand::GetConfig(flags) => get_config(&Api::connect(&flags)?).await,
+        CaCommand::Issuer(command) => issuer::run(command).await,
         CaCommand::SetConfig(flags) => {
             let named = flags.config_file.display().to_string();
             let content = crate::input::named(&named).map_err(Failure::because("-config-file"))?;

@@ -1,8 +1,9 @@
 //! One-shot HTTP client for external services, such as the Kubernetes API server and JWKS endpoints. A request that
-//! carries a secret must use HTTPS.
+//! carries a secret must use HTTPS, unless it is sent with `exchange`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
 
 use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Full, Limited};
@@ -12,15 +13,17 @@ use lictor_identity::files::authority_files;
 use lictor_identity::trust;
 use lictor_runtime::Resolver;
 use lictor_runtime::transport::Stream;
-use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use tokio::net::TcpStream;
+use rustls::{ClientConfig, RootCertStore};
 
 /// Maximum response size, enough for several hundred pods.
 const REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The most redirects that [`get`] follows.
 const REDIRECTS_MAX: usize = 10;
+
+/// A TLS configuration, and the server name unless it is the host.
+type Tls<'a> = (Arc<ClientConfig>, &'a str);
 
 /// An outgoing request.
 pub struct HttpsRequest<'a> {
@@ -63,14 +66,6 @@ pub(crate) fn roots_in(path: &Path) -> Result<RootCertStore, String> {
         trust::add_file(&mut roots, &file).map_err(|error| format!("{}: {error}", file.display()))?;
     }
     Ok(roots)
-}
-
-/// Performs a TLS handshake, verifying `host` against `roots`.
-async fn secured(tcp: TcpStream, host: &str, roots: RootCertStore) -> Result<Stream, String> {
-    one_shot::tls(tcp, one_shot::tls_config(roots)?, host).await.map_err(|error| match error {
-        TlsError::Name(error) => error.to_string(),
-        TlsError::Handshake(error) => trust::explain(&error),
-    })
 }
 
 /// Sends one request on a new connection and returns the status and body. The caller must apply a timeout.
@@ -135,28 +130,26 @@ fn is_link_local(address: &SocketAddr) -> bool {
 /// Opens a TLS connection to the host of an `https://` URL.
 pub(crate) async fn connect_tls(resolver: &Resolver, roots: RootCertStore, url: &str) -> Result<Stream, String> {
     let uri = url.parse().map_err(|error| format!("{url}: invalid URL: {error}"))?;
-    connect(resolver, Some(roots), &uri, false).await.map_err(|error| format!("{url}: {error}"))
+    connect(resolver, Some((one_shot::tls_config(roots)?, "")), &uri, false)
+        .await
+        .map_err(|error| format!("{url}: {error}"))
 }
 
-/// Connects to the host of `uri`, which must be an `https://` URL if there are `roots`.
-async fn connect(
-    resolver: &Resolver,
-    roots: Option<RootCertStore>,
-    uri: &Uri,
-    is_redirected: bool,
-) -> Result<Stream, String> {
-    let host = uri.host().filter(|_| roots.is_none() || uri.scheme_str() == Some("https"));
+/// Connects to the host of `uri`, which must be an `https://` URL if there is `tls`.
+async fn connect(resolver: &Resolver, tls: Option<Tls<'_>>, uri: &Uri, is_redirected: bool) -> Result<Stream, String> {
+    let host = uri.host().filter(|_| tls.is_none() || uri.scheme_str() == Some("https"));
     let host = host.ok_or("invalid URL: must begin with https:// and a host")?;
-    let port = uri.port_u16().unwrap_or(if roots.is_none() { 80 } else { 443 });
+    let port = uri.port_u16().unwrap_or(if tls.is_none() { 80 } else { 443 });
     let addresses = one_shot::resolve(resolver, host, port).await.map_err(|error| format!("DNS lookup: {error}"))?;
     if is_redirected && addresses.iter().any(is_link_local) {
         return Err("refusing a redirect: the address is link-local".into());
     }
     let tcp = one_shot::connect(&addresses, None).await.map_err(|error| format!("connecting: {error}"))?;
-    match roots {
-        Some(roots) => secured(tcp, host, roots).await.map_err(|error| format!("TLS: {error}")),
-        None => Ok(Box::new(tcp)),
-    }
+    let Some((config, name)) = tls else { return Ok(Box::new(tcp)) };
+    one_shot::tls(tcp, config, if name.is_empty() { host } else { name }).await.map_err(|error| match error {
+        TlsError::Name(error) => format!("TLS: {error}"),
+        TlsError::Handshake(error) => format!("TLS: {}", trust::explain(&error)),
+    })
 }
 
 async fn send(
@@ -165,22 +158,36 @@ async fn send(
     HttpsRequest { url, method, bearer, body }: HttpsRequest<'_>,
     is_redirected: bool,
 ) -> Result<Response<Bytes>, String> {
-    let failed = |what: &str, error: &dyn std::fmt::Display| format!("{url}: {what}: {error}");
-    let uri: Uri = url.parse().map_err(|error| failed("invalid URL", &error))?;
-    let is_plain = uri.scheme_str() == Some("http") && bearer.is_empty() && body.is_empty();
-    let stream = connect(resolver, (!is_plain).then_some(roots), &uri, is_redirected).await;
-    let stream = stream.map_err(|error| format!("{url}: {error}"))?;
-    let (mut sender, connection) = one_shot::handshake(stream).await.map_err(|error| failed("HTTP", &error))?;
-    let path = uri.path_and_query().map_or("/", |it| it.as_str());
-    let mut request = Request::builder()
-        .method(method)
-        .uri(path)
-        .header("host", uri.authority().map_or("", |it| it.as_str()))
-        .header("user-agent", concat!("lictor/", env!("CARGO_PKG_VERSION")))
-        .header("content-type", "application/json");
+    let uri: Uri = url.parse().map_err(|error| format!("{url}: invalid URL: {error}"))?;
+    let tls = match uri.scheme_str() {
+        Some("http") if bearer.is_empty() && body.is_empty() => None,
+        Some("https") => Some((one_shot::tls_config(roots).map_err(|error| format!("{url}: TLS: {error}"))?, "")),
+        _ => return Err(format!("{url}: invalid URL: must begin with https:// and a host")),
+    };
+    let mut request = Request::builder().method(method).uri(uri).header("content-type", "application/json");
     if !bearer.is_empty() {
         request = request.header("authorization", format!("Bearer {bearer}"));
     }
+    exchange(resolver, tls, request, body, is_redirected).await
+}
+
+/// Sends a request with an absolute URI on a new connection. The caller must apply a timeout.
+#[doc(hidden)]
+pub async fn exchange(
+    resolver: &Resolver,
+    tls: Option<Tls<'_>>,
+    request: http::request::Builder,
+    body: String,
+    is_redirected: bool,
+) -> Result<Response<Bytes>, String> {
+    let uri = request.uri_ref().ok_or("the URL or a header has an invalid character")?.clone();
+    let failed = |what: &str, error: &dyn std::fmt::Display| format!("{uri}: {what}: {error}");
+    let stream = connect(resolver, tls, &uri, is_redirected).await.map_err(|error| format!("{uri}: {error}"))?;
+    let (mut sender, connection) = one_shot::handshake(stream).await.map_err(|error| failed("HTTP", &error))?;
+    let request = request
+        .uri(uri.path_and_query().map_or("/", |it| it.as_str()))
+        .header("host", uri.authority().map_or("", |it| it.as_str()))
+        .header("user-agent", concat!("lictor/", env!("CARGO_PKG_VERSION")));
     let request = request.body(Full::new(Bytes::from(body))).map_err(|error| failed("HTTP", &error))?;
     let exchange = async {
         let response = sender.send_request(request).await.map_err(|error| failed("HTTP", &error))?;

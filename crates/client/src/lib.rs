@@ -29,6 +29,8 @@ use serde::de::DeserializeOwned;
 
 use connect::Connector;
 pub use tls::ClientCertificate;
+#[doc(hidden)]
+pub use tls::config as tls_config;
 
 /// Timeout for non-blocking requests.
 const REQUEST_LIMIT: Duration = Duration::from_secs(60);

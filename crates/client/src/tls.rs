@@ -20,7 +20,8 @@ pub struct ClientCertificate {
 }
 
 /// Builds a configuration that trusts `ca_pem` or else the system's CAs, or skips verification if `is_unverified`.
-pub(crate) fn config(
+#[doc(hidden)]
+pub fn config(
     ca_pem: Option<&str>,
     is_unverified: bool,
     own: Option<&ClientCertificate>,

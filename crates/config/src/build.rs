@@ -159,11 +159,13 @@ fn raft(keys: &mut Keys<'_>) -> RaftLog {
 fn mesh_authority(keys: &mut Keys<'_>, primary: Option<&str>) -> Option<CaSettings> {
     let written = keys.get("connect.ca_config").cloned();
     if let Some(provider) = keys.text("connect.ca_provider").filter(|provider| provider != "consul") {
-        // Another provider's settings do not apply.
-        keys.warnings.push(format!(
-            "connect.ca_provider = {provider:?} has no effect, nor has its ca_config: only the built-in CA is \
-             supported"
-        ));
+        // Released servers start with any such configuration, so it is no error.
+        let cause = match crate::extensions::issuer(keys)? {
+            _ if primary.is_some() => "the primary datacenter signs this one's CA".to_owned(),
+            Ok(_) => return None,
+            Err(error) => error.text,
+        };
+        keys.warnings.push(format!("connect.ca_provider = {provider:?} has no effect, nor has its ca_config: {cause}"));
         return None;
     }
     let settings = crate::ca::from_file(written?)

@@ -1,16 +1,21 @@
 //! Settings of the mesh CA, as `connect.ca_config` and the CA configuration endpoint spell them.
 
+mod vault;
+
 use std::time::Duration;
 
 use lictor_identity::RootPair;
 use lictor_types::ca::{CaSettings, GivenRoot};
-use lictor_types::{ApiError, duration};
+use lictor_types::issuer::{EXTERNAL, Provider, VAULT};
+use lictor_types::{ApiError, Credential, duration};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::decode::{self, Names};
+#[doc(hidden)]
+pub use vault::{VaultAuth, VaultConfig};
 
-/// The only supported provider: the servers store the keys, sealed.
+/// The built-in provider: the servers store the keys, sealed.
 pub const PROVIDER: &str = "consul";
 /// The key type of all mesh certificates.
 pub const KEY_TYPE: &str = "ec";
@@ -55,6 +60,29 @@ pub fn from_request(body: &[u8]) -> Result<CaSettings, ApiError> {
     settings(decode::decode(body, Names::SnakeToo)?)
 }
 
+/// Like [`from_request`], for any provider.
+#[doc(hidden)]
+pub fn with_provider(mut body: Value) -> Result<(CaSettings, Provider), ApiError> {
+    let name = decode::text_field(&body, "Provider").to_owned();
+    let provider = match &*name {
+        PROVIDER => Provider::BuiltIn,
+        EXTERNAL => Provider::External,
+        VAULT => {
+            let config = body.as_object_mut().into_iter().flatten().find(|(key, _)| key.eq_ignore_ascii_case("Config"));
+            let vault = VaultConfig::take_from(config.map_or(&mut Value::Null, |(_, config)| config))?;
+            Provider::Vault(Credential::new(json!(vault).to_string()))
+        }
+        // The error must name the provider, not one of its keys.
+        _ => return Err(unknown_provider(&name)),
+    };
+    let body = decode::from_value(body, Names::SnakeToo)?;
+    Ok((settings(ConfigurationBody { provider: PROVIDER.into(), ..body })?, provider))
+}
+
+fn unknown_provider(name: &str) -> ApiError {
+    ApiError::bad_request(format!("unknown CA provider {name:?}: use {PROVIDER:?}, {VAULT:?} or {EXTERNAL:?}"))
+}
+
 /// Parses `connect.ca_config` from a configuration file. It has the format of the endpoint's `Config` field.
 ///
 /// # Errors
@@ -73,8 +101,7 @@ pub(crate) fn from_file(config: Value) -> Result<CaSettings, String> {
 fn settings(body: ConfigurationBody) -> Result<CaSettings, ApiError> {
     let ConfigurationBody { provider, config, .. } = body;
     if provider != PROVIDER {
-        let text = format!("unknown CA provider {provider:?}: only the built-in provider {PROVIDER:?} is supported");
-        return Err(ApiError::bad_request(text));
+        return Err(unknown_provider(&provider));
     }
     let [certificate, key] = [config.root_cert, config.private_key].map(Option::unwrap_or_default);
     if certificate.is_empty() && !key.is_empty() {

@@ -1,6 +1,11 @@
 //! The settings that [`Config`](crate::Config) has no field for. That struct is released and exhaustive, so it cannot
 //! grow. A reload applies all of these.
 
+use lictor_types::ApiError;
+use lictor_types::ca::CaSettings;
+use lictor_types::issuer::Provider;
+use serde_json::json;
+
 use crate::merged::Keys;
 
 /// Ten seconds of this rate are the burst, which covers the start of 10,000 pods at once.
@@ -25,6 +30,9 @@ pub struct Extensions {
     /// `peering.through_mesh_gateways`.
     #[doc(hidden)]
     pub peers_through_gateways: bool,
+    /// `connect.ca_config` of an outside issuer, for a datacenter that has never had one.
+    #[doc(hidden)]
+    pub issuer: Option<(CaSettings, Provider)>,
 }
 
 impl Default for Extensions {
@@ -35,6 +43,7 @@ impl Default for Extensions {
             recent_traffic_enabled: true,
             peering_enabled: true,
             peers_through_gateways: false,
+            issuer: None,
         }
     }
 }
@@ -71,7 +80,13 @@ pub(crate) fn extensions(keys: &Keys<'_>) -> Extensions {
         recent_traffic_enabled: keys.flag("enable_recent_traffic").unwrap_or(true),
         peering_enabled: keys.flag("peering.enabled").unwrap_or(true),
         peers_through_gateways: keys.flag("peering.through_mesh_gateways").unwrap_or(false),
+        issuer: issuer(keys).and_then(Result::ok),
     }
+}
+
+pub(crate) fn issuer(keys: &Keys<'_>) -> Option<Result<(CaSettings, Provider), ApiError>> {
+    let provider = keys.text("connect.ca_provider").filter(|provider| provider != crate::ca::PROVIDER)?;
+    Some(crate::ca::with_provider(json!({ "Provider": provider, "Config": keys.get("connect.ca_config") })))
 }
 
 fn namespace_limits(keys: &Keys<'_>) -> NamespaceLimits {

@@ -11,6 +11,7 @@ pub(crate) mod agent_stats;
 pub(crate) mod agent_tokens;
 pub(crate) mod authorize;
 pub(crate) mod ca_configuration;
+pub(crate) mod ca_issuer;
 pub(crate) mod catalog;
 pub(crate) mod config_entries;
 pub(crate) mod connect;

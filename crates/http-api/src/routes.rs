@@ -15,9 +15,10 @@ use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
 use crate::HttpState;
 use crate::endpoints::{
     acl, acl_tokens, agent, agent_checks, agent_health, agent_membership, agent_services, agent_tokens, authorize,
-    ca_configuration, catalog, config_entries, connect, coordinate, discovery_chain, event, features, gateways, health,
-    intentions_by_id, internal_ui, keyring, kv, leaf, metrics, monitor, operator, operator_raft, peering, pod_report,
-    prepared_query, proxy_plan, service_claims, session, snapshot, status, traffic, txn, ui, usage,
+    ca_configuration, ca_issuer, catalog, config_entries, connect, coordinate, discovery_chain, event, features,
+    gateways, health, intentions_by_id, internal_ui, keyring, kv, leaf, metrics, monitor, operator, operator_raft,
+    peering, pod_report, prepared_query, proxy_plan, service_claims, session, snapshot, status, traffic, txn, ui,
+    usage,
 };
 use crate::error::text;
 use crate::extract::AcceptsPeer;
@@ -275,6 +276,9 @@ fn mesh_and_cluster() -> Table {
     vec![
         ("/v1/connect/ca/roots", endpoint().get(connect::roots)),
         ("/v1/connect/ca/configuration", endpoint().get(ca_configuration::get).put(ca_configuration::set)),
+        ("/v1/connect/ca/issuer", endpoint().get(ca_issuer::get).delete(ca_issuer::remove)),
+        ("/v1/connect/ca/issuer/chain", endpoint().put(ca_issuer::install)),
+        ("/v1/connect/ca/issuer/request", endpoint().put(ca_issuer::request)),
         ("/v1/connect/intentions", endpoint().get(connect::intentions).post(intentions_by_id::create)),
         ("/v1/connect/intentions/exact", exact),
         ("/v1/connect/intentions/match", endpoint().get(connect::matching)),

@@ -3,7 +3,6 @@
 use std::time::SystemTime;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use x509_parser::extensions::ParsedExtension;
 use x509_parser::public_key::PublicKey;
 
 use crate::ca_error::CaError;
@@ -36,10 +35,7 @@ pub fn certificate_facts(pem: &str) -> Result<CertInfo, CaError> {
     let der = pki::certificate_from_pem("given", pem)?;
     let certificate = pki::parse_certificate("given", &der)?;
     let (not_before, not_after) = pki::validity_of(&certificate);
-    let key_id = certificate.iter_extensions().find_map(|extension| match extension.parsed_extension() {
-        ParsedExtension::SubjectKeyIdentifier(id) => Some(pki::colon_hex(id.0)),
-        _ => None,
-    });
+    let key_id = pki::key_id_of(&certificate).map(pki::colon_hex);
     let serial_number = certificate.raw_serial().iter().fold(0_u64, |number, byte| (number << 8) | u64::from(*byte));
     let (key_type, key_size) = match certificate.public_key().parsed() {
         // P-521 coordinates are padded to whole bytes.

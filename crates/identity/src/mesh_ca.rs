@@ -15,6 +15,8 @@
 //! - A leaf never outlives the intermediate, nor the intermediate the root.
 
 mod custom_root;
+mod issued;
+mod issuer_chain;
 mod peering;
 
 use std::fmt;
@@ -31,6 +33,8 @@ use crate::pki::{self, SigningPair};
 use crate::spiffe::{SpiffeId, TrustDomain};
 
 pub use custom_root::RootPair;
+#[doc(hidden)]
+pub use issued::is_same_anchor;
 
 /// Default root lifetime (Consul's `RootCertTTL`).
 const ROOT_LIFETIME: Duration = Duration::from_secs(87_600 * 60 * 60);
@@ -213,6 +217,9 @@ impl MeshCa {
         let key = csr::verified_key(csr_pem, &ca)?;
         let maker = Maker { shape, trust_domain: &self.trust_domain, datacenter, now, rng };
         let pem = maker.signed_intermediate(self.own_root()?, &key)?;
+        if self.is_issued() {
+            return Ok(format!("{pem}{}", self.intermediate.certificate_pem));
+        }
         let ours = self.intermediate.certificate_pem.split_once(CERTIFICATE_END);
         let cross_signed = ours.map_or("", |(_, rest)| rest.trim_start());
         Ok(format!("{pem}{cross_signed}"))
@@ -358,8 +365,10 @@ impl MeshCa {
         }
         let serial = new_serial(rng);
         params.serial_number = Some(serial.clone());
-        let (valid_after, valid_before) =
-            pki::set_validity(&mut params, now, lifetime, Some(self.intermediate.not_after));
+        // An outside issuer may sign beyond its own expiry, which is then the root's.
+        let root_end = self.own_root().map_or(self.intermediate.not_after, |root| root.not_after);
+        let end = self.intermediate.not_after.min(root_end);
+        let (valid_after, valid_before) = pki::set_validity(&mut params, now, lifetime, Some(end));
         let leaf_pem = params.signed_by(key, issuer).map_err(CaError::from)?.pem();
         let chain_pem = format!("{}\n{}", leaf_pem.trim_end(), self.intermediate.certificate_pem);
         Ok(LeafChain { leaf_pem, chain_pem, serial: pki::colon_hex(serial.as_ref()), valid_after, valid_before, uri })
@@ -400,9 +409,21 @@ impl Maker<'_> {
     fn under(
         &self,
         root: SigningPair,
-        mut params: CertificateParams,
+        params: CertificateParams,
         before: Option<&SigningPair>,
     ) -> Result<MeshCa, CaError> {
+        let cross_signed = self.cross_signed(&root, params, before)?;
+        let intermediate = self.intermediate(&root, &cross_signed)?;
+        Ok(MeshCa { trust_domain: self.trust_domain.clone(), root: Root::Own(Box::new(root)), intermediate })
+    }
+
+    /// `root` as signed by `before`, or nothing unless that is valid.
+    fn cross_signed(
+        &self,
+        root: &SigningPair,
+        mut params: CertificateParams,
+        before: Option<&SigningPair>,
+    ) -> Result<String, CaError> {
         let mut cross_signed = String::new();
         if let Some(before) = before
             && let Ok(issuer) = before.issuer_at(self.now)
@@ -412,8 +433,7 @@ impl Maker<'_> {
             pki::set_validity(&mut params, self.now, self.shape.root_lifetime, Some(end));
             cross_signed = params.signed_by(root.issuer_at(self.now)?.key(), issuer)?.pem();
         }
-        let intermediate = self.intermediate(&root, &cross_signed)?;
-        Ok(MeshCa { trust_domain: self.trust_domain.clone(), root: Root::Own(Box::new(root)), intermediate })
+        Ok(cross_signed)
     }
 
     /// Generates an intermediate under `root` and appends the cross-signed certificate `cross_signed`.

@@ -12,7 +12,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::GeneralName;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::X509Name;
 use zeroize::Zeroizing;
@@ -117,6 +117,14 @@ pub(crate) fn validity_of(certificate: &X509Certificate<'_>) -> (SystemTime, Sys
         Err(_) => SystemTime::UNIX_EPOCH,
     };
     (at(certificate.validity().not_before.timestamp()), at(certificate.validity().not_after.timestamp()))
+}
+
+/// The subject key identifier.
+pub(crate) fn key_id_of<'a>(certificate: &X509Certificate<'a>) -> Option<&'a [u8]> {
+    certificate.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
+        _ => None,
+    })
 }
 
 /// All URI SANs. `None` if the extension is malformed or duplicated.

@@ -9,6 +9,7 @@ mod query;
 use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_peering::{PeeringCommand, SetIntentions, StreamStatus};
+use lictor_types::issuer::IssuerCommand;
 use lictor_types::rpc::SignLeaf;
 use lictor_types::{ApiError, Credential, NodeName};
 use minicbor::bytes::ByteVec;
@@ -62,12 +63,15 @@ pub enum ExtendedCommand {
     /// Signs the request of a gateway's service for the identity of mesh gateways.
     #[n(10)]
     SignMeshGateway(#[n(0)] SignLeaf),
+    /// Changes the mesh CA's outside issuer.
+    #[n(11)]
+    Issuer(#[n(0)] Box<IssuerCommand>),
 }
 
 impl ExtendedCommand {
     /// Whether any agent may send it, because its token authorizes it. Other commands pass only between servers.
     pub fn is_of_user(&self) -> bool {
-        matches!(self, Self::Peering(_) | Self::SetIntentions(_) | Self::SignMeshGateway(_))
+        matches!(self, Self::Peering(_) | Self::SetIntentions(_) | Self::SignMeshGateway(_) | Self::Issuer(_))
     }
 }
 

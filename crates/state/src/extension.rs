@@ -4,6 +4,7 @@
 
 use lictor_peering::{PeeringChange, SetIntentions};
 use lictor_types::command::Effect;
+use lictor_types::issuer::IssuerChange;
 use lictor_types::{Outcome, Timestamp};
 use minicbor::{Decode, Encode};
 
@@ -21,6 +22,9 @@ pub enum ExtendedChange {
     /// Of the intentions of a destination, with sources of peers.
     #[n(1)]
     Intentions(#[n(0)] Box<SetIntentions>),
+    /// Of the mesh CA's outside issuer.
+    #[n(2)]
+    Issuer(#[n(0)] Box<IssuerChange>),
 }
 
 /// A change as stored in a log entry. Its numbers differ from those of `Envelope`, so neither decodes as the other.
@@ -54,6 +58,7 @@ impl Store {
         let mut commit = Commit::new(self.index, self.leader_time, envelope.wall_time);
         let effect = match &envelope.change {
             ExtendedChange::Peering(change) => self.peerings.apply(&mut commit, &mut self.indexes, change),
+            ExtendedChange::Issuer(change) => self.cluster.change_issuer(&mut commit, &mut self.indexes, change),
             ExtendedChange::Intentions(set) => {
                 // For `has_peered`.
                 self.indexes.tables.entry(Table::Peerings).or_insert(commit.at);

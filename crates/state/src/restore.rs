@@ -112,7 +112,11 @@ impl Store {
         next.replies = std::mem::take(&mut self.replies);
         next.staged = None;
         next.cluster.identity = self.cluster.identity.take().or(next.cluster.identity);
-        next.cluster.authority = next.cluster.authority.or(self.cluster.authority.take());
+        if next.cluster.authority.is_none() {
+            next.cluster.authority = self.cluster.authority.take();
+            next.cluster.issuer = self.cluster.issuer.take();
+            next.cluster.issuer_index = self.cluster.issuer_index;
+        }
         next.cluster.removed_servers.extend(self.cluster.removed_servers.iter().cloned());
         *self = next;
         Ok(Effect::Applied)

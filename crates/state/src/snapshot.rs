@@ -13,6 +13,7 @@ use lictor_types::ca::CaRecord;
 use lictor_types::command::{ClusterIdentity, ServiceClaim};
 use lictor_types::config_entry::ConfigEntry;
 use lictor_types::gateway::VirtualAddress;
+use lictor_types::issuer::Issuer;
 use lictor_types::prepared_query::PreparedQuery;
 use lictor_types::token::JoinToken;
 use lictor_types::{
@@ -76,6 +77,7 @@ mod section {
     pub(super) const PEERINGS: u32 = 200;
     pub(super) const IMPORTS: u32 = 201;
     pub(super) const PEER_SOURCES: u32 = 202;
+    pub(super) const ISSUER: u32 = 210;
     /// How many sections are always written. Sections from 150 on are omitted when empty, which keeps older states
     /// byte-identical.
     pub(super) const COUNT: u64 = 31;
@@ -163,6 +165,7 @@ impl Store {
     fn write(&self, to: &mut To<'_>, wording: Wording) -> Written {
         let imported: Vec<_> = self.peerings.all_instances().collect();
         let peer_sources: Vec<_> = self.intentions.rows().filter_map(|it| Some((it.name(), it.peers()?))).collect();
+        let issuer = (self.issuer_index().0 > 0).then(|| (self.issuer_index(), self.issuer())).into_iter();
         let optional = [
             self.policies.rows().len(),
             self.roles.rows().len(),
@@ -171,6 +174,7 @@ impl Store {
             self.peerings.rows().len(),
             imported.len(),
             peer_sources.len(),
+            issuer.len(),
         ];
         to.map(section::COUNT + optional.iter().filter(|rows| **rows > 0).count() as u64)?;
         to.u32(section::VERSION)?.u32(VERSION)?;
@@ -218,6 +222,7 @@ impl Store {
         some_rows(to, section::PEERINGS, self.peerings.rows().map(|row| &**row))?;
         some_rows(to, section::IMPORTS, imported.into_iter())?;
         some_rows(to, section::PEER_SOURCES, peer_sources.into_iter())?;
+        some_rows(to, section::ISSUER, issuer)?;
         Ok(())
     }
 
@@ -293,6 +298,10 @@ impl Store {
             section::PEER_SOURCES => each(from, |(destination, peers): (&str, PeerSources)| {
                 self.intentions.attach_peers(destination, peers.into());
             })?,
+            section::ISSUER => each(from, |(index, issuer): (Index, Option<Issuer>)| {
+                self.cluster.issuer_index = index;
+                self.cluster.issuer = issuer.map(Into::into);
+            })?,
             _ => from.skip()?,
         }
         Ok(())
@@ -340,6 +349,7 @@ pub fn section_name(section: u32) -> Option<&'static str> {
         section::PEERINGS => "Peering",
         section::IMPORTS => "ImportedService",
         section::PEER_SOURCES => "PeerIntention",
+        section::ISSUER => "ConnectCAIssuer",
         _ => return None,
     })
 }

@@ -7,6 +7,7 @@ use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
 use lictor_types::autopilot::AutopilotConfig;
 use lictor_types::ca::CaRecord;
 use lictor_types::command::{ClusterIdentity, Effect};
+use lictor_types::issuer::Issuer;
 use lictor_types::session::TTL_MIN;
 use lictor_types::token::JoinToken;
 use lictor_types::{ApiError, Command, Envelope, Index, Outcome, Timestamp, Token};
@@ -216,6 +217,18 @@ impl Store {
     /// The mesh CA with its sealed keys, for signing. `None` until the first leader creates it.
     pub fn authority(&self) -> Option<&CaRecord> {
         self.cluster.authority.as_deref()
+    }
+
+    /// The outside issuer of the mesh CA.
+    #[doc(hidden)]
+    pub fn issuer(&self) -> Option<&Issuer> {
+        self.cluster.issuer.as_deref()
+    }
+
+    /// The index of the issuer's last change, or 0 if there has never been one.
+    #[doc(hidden)]
+    pub fn issuer_index(&self) -> Index {
+        self.cluster.issuer_index
     }
 
     /// The autopilot configuration. `None` until the first leader sets it.

@@ -24,6 +24,8 @@ pub mod gateway;
 pub mod index;
 pub mod intention;
 pub mod intention_jwt;
+#[doc(hidden)]
+pub mod issuer;
 pub mod json;
 pub mod keyring;
 pub mod kv;

@@ -63,6 +63,9 @@ impl ServerDatacenter {
             ExtendedCommand::ExchangePeeringSecret(id, secret) => {
                 Box::pin(self.exchange_peering_secret(&id, &secret)).await.map(ExtendedOutcome::Secret)
             }
+            ExtendedCommand::Issuer(command) => {
+                Box::pin(self.execute_issuer(credential, *command)).await.map(|()| ExtendedOutcome::Done)
+            }
             ExtendedCommand::PeeringStreams => Ok(ExtendedOutcome::PeeringStreams(self.peerings.streams())),
             ExtendedCommand::SetIntentions(set) => Box::pin(self.set_peered_intentions(credential, set)).await,
             ExtendedCommand::SignMeshGateway(request) => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
 use lictor_types::prepared_query::PreparedService;
-use lictor_types::{ApiError, Credential, ServiceIntentions, namespace_wildcard};
+use lictor_types::{ApiError, Credential, ServiceIntentions, issuer, namespace_wildcard};
 
 use super::ServerDatacenter;
 
@@ -16,7 +16,7 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(1);
 impl ServerDatacenter {
     pub(super) fn own_features(&self) -> BTreeSet<String> {
         let peering = self.is_peering_enabled().then_some(lictor_peering::FEATURE);
-        peering.into_iter().chain([namespace_wildcard::FEATURE]).map(str::to_owned).collect()
+        peering.into_iter().chain([namespace_wildcard::FEATURE, issuer::FEATURE]).map(str::to_owned).collect()
     }
 
     /// Rejects the first use of peering unless every server can take part.
@@ -61,15 +61,20 @@ impl ServerDatacenter {
     /// Rejects the first entry with namespace wildcards unless every server can apply it.
     pub(crate) async fn admit_intentions(&self, entry: &ServiceIntentions) -> Result<(), ApiError> {
         let key = namespace_wildcard::ENABLING_META;
-        if !entry.meta.contains_key(key)
-            || self.published.load().has_namespace_wildcards()
-            || self.common_features().await.contains(namespace_wildcard::FEATURE)
-        {
+        if !entry.meta.contains_key(key) || self.published.load().has_namespace_wildcards() {
+            return Ok(());
+        }
+        self.require_feature(namespace_wildcard::FEATURE, &format!("the meta key {key}")).await
+    }
+
+    /// Fails unless every server has `feature`, which the error calls `name`.
+    pub(crate) async fn require_feature(&self, feature: &str, name: &str) -> Result<(), ApiError> {
+        if self.common_features().await.contains(feature) {
             return Ok(());
         }
         Err(ApiError::failed(format!(
-            "the meta key {key} cannot be used while a server is unreachable or runs a release before 0.4.0: bring it \
-             back or finish the upgrade, then try again"
+            "{name} cannot be used while a server is unreachable or runs a release before 0.4.0: bring it back or \
+             finish the upgrade, then try again"
         )))
     }
 }

@@ -19,9 +19,12 @@ impl ServerDatacenter {
         self.admission.read()?;
         // The relay does not know these queries, and this server's state may lack a token's revocation.
         if self.wan_relay.is_active() {
-            // Without peerings, the caller does what it does for a released server, and that is relayed.
-            let has_peered = self.published.look(|store| store.has_peered());
-            return Err(if has_peered { ApiError::no_leader() } else { extension::unsupported() });
+            // For an unused feature, the caller does what it does for a released server, and that is relayed.
+            let is_used = self.published.look(|store| match query {
+                ExtendedQuery::Issuer => store.issuer().is_some(),
+                _ => store.has_peered(),
+            });
+            return Err(if is_used { ApiError::no_leader() } else { extension::unsupported() });
         }
         Box::pin(self.barrier(options.consistency)).await?;
         self.wait_for_setup().await;
@@ -106,6 +109,10 @@ impl ServerDatacenter {
             ExtendedQuery::PeerService(query) => {
                 let (index, service) = store.peer_service(&rules, query)?;
                 Ok(ExtendedRead::new(index, ExtendedAnswer::PeerService(service)))
+            }
+            ExtendedQuery::Issuer => {
+                rules.require(&Requirement::read(Resource::Operator, ""))?;
+                Ok(ExtendedRead::new(store.issuer_index(), ExtendedAnswer::Issuer(self.issuer_status(&store)?)))
             }
             ExtendedQuery::GatewayRoutes => {
                 crate::peering::require_gateway(&rules)?;

@@ -14,15 +14,19 @@
 //!   The old root stays trusted until its leaves expire and cross-signs the new one, so peers need not learn the new
 //!   root immediately.
 //! - Only another custom root replaces a custom root. Certificates under it expire no later than it does.
+//! - While an outside issuer has signed the CA, only `issuer_renewal` replaces it.
 //! - The primary's root is announced locally before anything is signed under it, because cross-signing cannot cover a
 //!   new trust domain.
 //! - The intermediate keeps signing while the primary datacenter is unreachable.
 
 mod custom_root;
+mod issuer;
+mod issuer_renewal;
+mod vault;
 
 use std::time::{Duration, SystemTime};
 
-use lictor_identity::mesh_ca::{CERTIFICATE_END, CaShape, MeshCa, MeshCaParts};
+use lictor_identity::mesh_ca::{CERTIFICATE_END, CaShape, MeshCa, MeshCaParts, is_same_anchor};
 use lictor_identity::spiffe::TrustDomain;
 use lictor_identity::{CaError, SealKey, SigningRequest, SpiffeId, certificate_facts};
 use lictor_rpc::Datacenter;
@@ -53,6 +57,7 @@ const ROOT_PROPAGATION: Duration = Duration::from_secs(10);
 /// Rotates the mesh CA as needed while this server is the leader.
 pub(crate) async fn run(datacenter: &ServerDatacenter) {
     let mut watch = datacenter.published.watches().register(&Query::CaRoots);
+    let mut renewal = issuer_renewal::Renewal::default();
     loop {
         let delay = match look(datacenter).await {
             Ok(()) => LOOK_INTERVAL,
@@ -61,8 +66,13 @@ pub(crate) async fn run(datacenter: &ServerDatacenter) {
                 RETRY_BACKOFF
             }
         };
+        let delay = delay.min(Box::pin(renewal.advance(datacenter)).await);
         // Also wake up when the CA configuration changes.
-        let _either = timeout(delay, watch.changed()).await;
+        tokio::select! {
+            biased;
+            _either = timeout(delay, watch.changed()) => {}
+            () = datacenter.options.reloaded.notified() => {}
+        }
     }
 }
 
@@ -80,7 +90,7 @@ fn due(record: &CaRecord, now: SystemTime) -> Result<Option<Due>, CaError> {
     // This datacenter used to be a secondary.
     let is_secondary = record.sealed_root_key.is_empty();
     let is_near_its_end = settings.root.is_none() && root.not_after < now + root_margin(life, &shape(&settings));
-    if is_secondary || record.root_differs(&settings) || is_near_its_end {
+    if is_secondary || is_issued(record) || record.root_differs(&settings) || is_near_its_end {
         return Ok(Some(Due::Root));
     }
     Ok(is_intermediate_due(record, now)?.then_some(Due::Intermediate))
@@ -91,10 +101,23 @@ fn is_intermediate_due(record: &CaRecord, now: SystemTime) -> Result<bool, CaErr
     let half = signing.not_before + signing.not_after.duration_since(signing.not_before).unwrap_or_default() / 2;
     // If the intermediate expires with its root, a new one would not last longer.
     let is_old = now >= half && signing.not_after < certificate_facts(&record.root.root_cert)?.not_after;
-    let trusts_too_much = record.retired.iter().flatten().any(|it| it.trusted_until.to_system_time() <= now);
     // Issued by a leader whose clock was far ahead. If the local clock is behind instead, the root cannot sign either.
     let is_of_the_future = signing.not_before > now + LOOK_INTERVAL;
-    Ok(is_old || is_of_the_future || trusts_too_much)
+    Ok(is_old || is_of_the_future || trusts_too_much(record, now))
+}
+
+fn trusts_too_much(record: &CaRecord, now: SystemTime) -> bool {
+    record.retired.iter().flatten().any(|it| it.trusted_until.to_system_time() <= now)
+}
+
+/// Whether an outside issuer has signed the CA. Only then does the root's key sign leaves.
+fn is_issued(record: &CaRecord) -> bool {
+    certificate_facts(&record.root.root_cert).is_ok_and(|root| root.key_id == record.root.signing_key_id)
+}
+
+/// A renewal by an outside issuer gives a root another ID.
+fn is_same_root(one: &CaRoot, other: &CaRoot) -> bool {
+    one.id == other.id || is_same_anchor(&one.root_cert, &other.root_cert)
 }
 
 /// How long before its expiry a root with this lifetime is rotated: long enough for a new intermediate, but at most
@@ -121,6 +144,12 @@ async fn look(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
         return Ok(());
     }
     let (now, datacenter_name) = (datacenter.clock.now(), &datacenter.settings.datacenter);
+    if is_issued(record) && store.issuer().is_some() {
+        if trusts_too_much(record, now) {
+            replace(datacenter, record, record.clone(), Vec::new()).await?;
+        }
+        return Ok(());
+    }
     let Some(due) = due(record, now).map_err(|error| failed(&error))? else { return Ok(()) };
     let present = opened(record, &datacenter.seal)?;
     let settings = record.settings.clone().unwrap_or_default();
@@ -153,6 +182,22 @@ async fn replace(
     next: CaRecord,
     others: Vec<CaRoot>,
 ) -> Result<(), ApiError> {
+    let (root, not_after) = (next.root.id.clone(), next.root.not_after.clone());
+    let replacement = replacement(datacenter, present, next, others);
+    match datacenter.write_as(LeaderTask::Authority, Command::AuthorityReplace(Box::new(replacement))).await?.effect {
+        Effect::Refused(error) => return Err(error),
+        Effect::Applied => tracing::info!(root, not_after, "the mesh CA has changed"),
+        Effect::NotApplied | Effect::Transaction(_) | Effect::Unassigned(_) => {}
+    }
+    Ok(())
+}
+
+fn replacement(
+    datacenter: &ServerDatacenter,
+    present: &CaRecord,
+    next: CaRecord,
+    others: Vec<CaRoot>,
+) -> CaReplacement {
     let now = datacenter.clock.now();
     let leaf = Duration::from_secs(present.settings.clone().unwrap_or_default().leaf_seconds);
     let longest = leaf.max(datacenter.settings.leaf_lifetime).max(datacenter.settings.agent_lifetime);
@@ -161,20 +206,13 @@ async fn replace(
     let mut retired = present.retired.clone().unwrap_or_default();
     retired.retain(|it| it.trusted_until.to_system_time() > now);
     for root in others {
-        if retired.iter().all(|it| it.root.id != root.id) {
+        if retired.iter().all(|it| !is_same_root(&it.root, &root)) {
             retired.push(RetiredRoot { root: CaRoot { active: false, ..root }, trusted_until });
         }
     }
-    retired.retain(|it| it.root.id != next.root.id);
-    let (root, not_after) = (next.root.id.clone(), next.root.not_after.clone());
-    let record = CaRecord { retired: Some(retired), ..next };
-    let replacement = CaReplacement { follows: present.root.signing_key_id.clone(), record };
-    match datacenter.write_as(LeaderTask::Authority, Command::AuthorityReplace(Box::new(replacement))).await?.effect {
-        Effect::Refused(error) => return Err(error),
-        Effect::Applied => tracing::info!(root, not_after, "the mesh CA has changed"),
-        Effect::NotApplied | Effect::Transaction(_) | Effect::Unassigned(_) => {}
-    }
-    Ok(())
+    // Of two copies of a root, Envoy could select the one that has expired.
+    retired.retain(|it| !is_same_root(&it.root, &next.root));
+    CaReplacement { follows: present.root.signing_key_id.clone(), record: CaRecord { retired: Some(retired), ..next } }
 }
 
 /// Whether the local intermediate is under the primary's active root and not due for rotation.
@@ -197,6 +235,11 @@ pub(crate) async fn follow_primary(
     };
     datacenter.accept_trust_domain(&theirs.trust_domain)?;
     if is_under(&theirs, &record, datacenter.clock.now()).map_err(|error| failed(&error))? {
+        // The primary announces a root before it signs under it.
+        let trusted = record.roots().roots;
+        if theirs.roots.iter().any(|root| !trusted.iter().any(|it| is_same_root(it, root))) {
+            replace(datacenter, &record, record.clone(), theirs.roots).await?;
+        }
         return Ok(());
     }
     let trust_domain = theirs.trust_domain.parse().map_err(|error| failed(&error))?;
@@ -213,7 +256,7 @@ pub(crate) async fn follow_primary(
     datacenter.accept_trust_domain(&signed.roots.trust_domain)?;
     let next = under(&datacenter.seal, &signed, request.key_pem)?;
     let theirs = signed.roots.roots;
-    if record.root.id != next.root.id {
+    if !is_same_root(&record.root, &next.root) {
         if record.roots().roots.iter().all(|known| known.id != next.root.id) {
             replace(datacenter, &record, record.clone(), theirs.clone()).await?;
         }

@@ -11,10 +11,13 @@ use std::time::Duration;
 use axum::response::IntoResponse;
 use lictor_config::ca::{self, KEY_TYPE, PROVIDER};
 use lictor_types::ca::CaSettings;
-use lictor_types::{Answer, ApiError, Command, Index, Query, duration};
+use lictor_types::error::ErrorKind;
+use lictor_types::issuer::{IssuerCommand, Provider};
+use lictor_types::{Answer, ApiError, Command, Consistency, Index, Query, duration};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::ca_issuer;
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, unexpected};
 use crate::extract::{ReadContext, WriteContext};
@@ -24,8 +27,8 @@ const HOUR: u64 = 3600;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Shown {
-    provider: &'static str,
+struct Shown<'a> {
+    provider: &'a str,
     config: Value,
     state: Option<()>,
     force_without_cross_signing: bool,
@@ -41,9 +44,18 @@ pub(crate) async fn get(ctx: ReadContext) -> HandlerResult {
     let absent =
         || ApiError::failed("CA is uninitialized and unable to sign certificates yet: no leader has initialized it");
     let settings = settings.ok_or_else(absent)?;
+    let issuer = ca_issuer::status(&ctx, ctx.freshness.consistency).await?;
+    let mut config = config(&settings);
+    if let Some(Ok(Value::Object(vault))) = issuer.as_ref().map(|it| serde_json::from_str(&it.vault)) {
+        for (key, value) in
+            vault.into_iter().filter(|(_, value)| ![Value::Null, json!(""), json!(false)].contains(value))
+        {
+            config[key] = value;
+        }
+    }
     let shown = Shown {
-        provider: PROVIDER,
-        config: config(&settings),
+        provider: issuer.as_ref().map_or(PROVIDER, |it| &it.provider),
+        config,
         state: None,
         force_without_cross_signing: false,
         create_index: settings.modify_index,
@@ -75,7 +87,15 @@ fn config(settings: &CaSettings) -> Value {
 
 /// `PUT /v1/connect/ca/configuration`: replaces the configuration. Omitted fields revert to their defaults.
 pub(crate) async fn set(ctx: WriteContext, body: JsonBody) -> HandlerResult {
-    let settings = ca::from_request(&body.0)?;
+    let (settings, provider) = ca::with_provider(lictor_config::decode::parse(&body.0)?)?;
+    let has_issuer = match ca_issuer::status(&ctx, Consistency::Default).await {
+        // The write is denied too, and its error names the right permission.
+        Err(error) if error.0.kind == ErrorKind::Forbidden => false,
+        status => status?.is_some(),
+    };
+    if has_issuer || provider != Provider::BuiltIn {
+        return ca_issuer::execute(&ctx, IssuerCommand::Configure(settings, provider)).await;
+    }
     ctx.write(Command::AuthorityConfigure(settings)).await?;
     Ok(().into_response())
 }

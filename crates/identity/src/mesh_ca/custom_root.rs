@@ -11,7 +11,6 @@ use rcgen::{DistinguishedName, KeyIdMethod};
 use rustls::pki_types::UnixTime;
 use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::ParsedExtension;
 
 use super::{CERTIFICATE_END, CaShape, MIN_LEAF_LIFETIME, Maker, MeshCa};
 use crate::ca_error::CaError;
@@ -21,7 +20,7 @@ use crate::material::{KeyedChain, Roots, trust_domain_of};
 use crate::pki::{self, SigningPair};
 use crate::spiffe::{SpiffeId, TrustDomain};
 
-const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+pub(super) const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 /// The root's name in error messages.
 const WHAT: &str = "given root";
 
@@ -62,10 +61,7 @@ impl RootPair {
         })?;
         let pair = SigningPair::from_pem(WHAT, &pem, key_pem)?;
         check_purpose(&certificate)?;
-        let key_id = certificate.iter_extensions().find_map(|extension| match extension.parsed_extension() {
-            ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
-            _ => None,
-        });
+        let key_id = pki::key_id_of(&certificate).map(<[u8]>::to_vec);
         Ok(Self { pair, subject, key_id, trust_domain: trust_domain_of(&der) })
     }
 
@@ -146,7 +142,7 @@ impl Maker<'_> {
     }
 
     /// Signs a test leaf and verifies it against the root alone.
-    fn try_out(&self, ca: &MeshCa) -> Result<(), Box<dyn Error>> {
+    pub(super) fn try_out(&self, ca: &MeshCa) -> Result<(), Box<dyn Error>> {
         let id = SpiffeId::service(self.trust_domain, "dc1", "web")?;
         let request = SigningRequest::create(&id)?;
         let leaf = ca.sign_leaf(&request.csr_pem, &id, MIN_LEAF_LIFETIME, self.now, self.rng)?;

@@ -2,6 +2,7 @@
 
 use lictor_peering::mesh::{Callers, GatewayRoutes, PeerService, PeerServiceQuery};
 use lictor_peering::{PeeredIntentions, PeeringStatus};
+use lictor_types::issuer::IssuerStatus;
 use lictor_types::{Answer, ApiError, Credential, Index, Query, QueryOptions};
 use minicbor::{Decode, Encode};
 
@@ -36,6 +37,9 @@ pub enum ExtendedQuery {
     /// The routes of mesh gateways.
     #[n(5)]
     GatewayRoutes,
+    /// The mesh CA's outside issuer. It does not block.
+    #[n(6)]
+    Issuer,
 }
 
 /// The result of an [`ExtendedQuery`].
@@ -61,6 +65,9 @@ pub enum ExtendedAnswer {
     /// Of [`ExtendedQuery::GatewayRoutes`].
     #[n(5)]
     GatewayRoutes(#[n(0)] GatewayRoutes),
+    /// Of [`ExtendedQuery::Issuer`].
+    #[n(6)]
+    Issuer(#[n(0)] Option<Box<IssuerStatus>>),
 }
 
 /// Like [`lictor_types::Read`], with the same fields.

@@ -7,6 +7,7 @@ use lictor_types::autopilot::{AutopilotConfig, AutopilotSet};
 use lictor_types::ca::{CaRecord, CaReplacement, CaSettings};
 use lictor_types::command::{ClusterIdentity, Effect, ServiceClaim};
 use lictor_types::error::ErrorKind;
+use lictor_types::issuer::{Issuer, IssuerChange};
 use lictor_types::{ApiError, CaRoots, Index};
 
 use super::Key;
@@ -17,6 +18,9 @@ use crate::indexes::Indexes;
 pub(crate) struct Cluster {
     pub(crate) identity: Option<Arc<ClusterIdentity>>,
     pub(crate) authority: Option<Arc<CaRecord>>,
+    pub(crate) issuer: Option<Arc<Issuer>>,
+    /// The index of the issuer's last change, or 0.
+    pub(crate) issuer_index: Index,
     pub(crate) autopilot: Option<Arc<AutopilotConfig>>,
     /// Raft ids of removed servers.
     pub(crate) removed_servers: OrdSet<Key>,
@@ -78,6 +82,9 @@ impl Cluster {
                 "the mesh CA does not exist yet: the leader has not created it; retry shortly",
             ));
         };
+        if self.issuer.is_some() && settings.root.is_some() {
+            return Err(ApiError::bad_request("RootCert and PrivateKey cannot be used with an outside issuer"));
+        }
         let old = authority.settings.clone().unwrap_or_default();
         // A custom root stays until another one replaces it.
         let root = settings.root.clone().or_else(|| old.root.clone());
@@ -95,6 +102,35 @@ impl Cluster {
         let settings = Some(CaSettings { modify_index: commit.at, ..settings });
         self.authority = Some(Arc::new(CaRecord { settings, ..CaRecord::clone(authority) }));
         indexes.changed(commit, Table::Authority, Key::from(""));
+        Ok(Effect::Applied)
+    }
+
+    pub(crate) fn change_issuer(
+        &mut self,
+        commit: &mut Commit,
+        indexes: &mut Indexes,
+        change: &IssuerChange,
+    ) -> Result<Effect, ApiError> {
+        if change.follows != self.issuer_index {
+            return Ok(Effect::NotApplied);
+        }
+        let mut next = Self { issuer: change.issuer.clone().map(Arc::new), issuer_index: commit.at, ..self.clone() };
+        if let Some(settings) = &change.settings {
+            next.configure_ca(commit, indexes, settings)?;
+        } else if let Some(replacement) = &change.replacement {
+            if next.replace_ca(commit, indexes, replacement) == Effect::NotApplied {
+                return Ok(Effect::NotApplied);
+            }
+            // The key of a custom root leaves the state with its root.
+            if let Some(settings) = next.authority.as_mut().and_then(|it| Arc::make_mut(it).settings.as_mut()) {
+                settings.root = None;
+            }
+        }
+        // This wakes the leader's task, which must not skip its backoff for its own error.
+        if change.issuer.as_ref().is_none_or(|it| it.error.is_empty()) {
+            commit.touch(Table::Authority, Key::from(""));
+        }
+        *self = next;
         Ok(Effect::Applied)
     }
 
