@@ -128,6 +128,8 @@ tests:
         values: 2592600-60x20
       - series: 'consul_agent_tls_cert_expiry{lictor_datacenter="$datacenter", pod="s-1"}'
         values: 9000000-60x20
+      - series: 'consul_mesh_issuer_waiting{lictor_datacenter="$datacenter"}'
+        values: 0 1+0x19
       - series: 'consul_mesh_active_root_ca_expiry{lictor_datacenter="$datacenter"}'
         values: 2592600-60x20
       - series: 'lictor_operator_datacenter_ca_expiry_timestamp_seconds{lictor_datacenter="$datacenter"}'
@@ -143,6 +145,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="LictorServerCertificateExpiring", severity="critical"}', value: 1}
           - {labels: '{alertname="LictorServerCAExpiring", severity="warning"}', value: 1}
+          - {labels: '{alertname="LictorMeshIssuerWaiting", severity="warning"}', value: 1}
           - {labels: '{alertname="LictorMeshCAExpiring", severity="warning"}', value: 1}
           - {labels: '{alertname="LictorWebhookCertificateExpiring", severity="warning"}', value: 1}
 

@@ -307,6 +307,25 @@ fn federation() {
 
 #[test]
 #[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn issuers() {
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        CHART,
+        phase("datacenter", 120, install::datacenter),
+        phase("authors", 90, teams::authors::datacenter_has_only_its_authors_rights),
+        phase("workloads", 90, workloads::become_ready),
+        phase("catalog", 60, workloads::appear_in_the_catalog),
+        phase("call", 60, mesh::a_call_needs_an_intention),
+        phase("cert-manager", 1500, platforms::mesh_issuers::cert_manager_signs),
+        phase("vault", 800, platforms::mesh_issuers::vault_signs_after_a_kubernetes_login),
+    ];
+    suite::run("issuers", CLUSTER, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
 fn ipv6() {
     let phases = [
         IMAGES,

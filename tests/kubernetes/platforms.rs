@@ -2,6 +2,7 @@
 
 pub(crate) mod cert_manager;
 pub(crate) mod families;
+pub(crate) mod mesh_issuers;
 pub(crate) mod multus;
 
 use std::{path::PathBuf, process::Command};

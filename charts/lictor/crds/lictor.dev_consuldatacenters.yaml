@@ -973,6 +973,34 @@ spec:
                     nullable: true
                     type: boolean
                 type: object
+              meshIssuerRef:
+                description: |-
+                  The cert-manager issuer that signs the mesh CA. The CA's key stays in the servers. Removing this returns to a
+                  generated root.
+                nullable: true
+                properties:
+                  group:
+                    description: >-
+                      API group of an external issuer, such as `awspca.cert-manager.io`. By default
+                      `cert-manager.io`.
+                    maxLength: 253
+                    nullable: true
+                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                    type: string
+                  kind:
+                    description: "`Issuer`, the default, `ClusterIssuer`, or the kind of an external issuer."
+                    maxLength: 63
+                    nullable: true
+                    pattern: ^[A-Z][A-Za-z0-9]*$
+                    type: string
+                  name:
+                    description: Name of the issuer.
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                required:
+                - name
+                type: object
               monitoring:
                 default:
                   enabled: false
@@ -1539,7 +1567,7 @@ spec:
                 description: |-
                   Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`,
                   `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `BackupHealthy`,
-                  `MonitoringReady`, `NodeAgentsReady`, `Federated`, `NamespacesAssigned`, `Hibernated` and `Paused`.
+                  `MonitoringReady`, `NodeAgentsReady`, `MeshIssuerReady`, `Federated`, `NamespacesAssigned`, `Hibernated` and `Paused`.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -1931,6 +1959,8 @@ spec:
             self.spec.federation.advertise != 'LoadBalancer' || !has(self.spec.gateways) ||
             !has(self.spec.gateways.mesh) || !has(self.spec.gateways.mesh.federation) ||
             !self.spec.gateways.mesh.federation
+        - message: "the primary signs the mesh CA of a secondary: set spec.meshIssuerRef there"
+          rule: "!has(self.spec.federation.primary) || !has(self.spec.meshIssuerRef)"
         - message: "metadata.name must have at most 40 characters: pod names and DNS records are derived from it"
           rule: self.metadata.name.size() <= 40
         - message: "metadata.name must be lowercase letters, digits and dashes, and begin with a letter: it becomes a DNS label"

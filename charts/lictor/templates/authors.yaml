@@ -55,6 +55,11 @@ spec:
         authorizer.group('').resource('services').check('list').allowed()
       message: "spec.sync.toCatalog needs the right to list services in all namespaces: get it, or have this namespace added to the chart value trustedNamespaces"
       reason: Forbidden
+    - expression: >-
+        !variables.spec.?meshIssuerRef.hasValue() || variables.spec.?meshIssuerRef == variables.oldSpec.?meshIssuerRef ||
+        authorizer.group('cert-manager.io').resource('certificaterequests').namespace(request.namespace).check('create').allowed()
+      message: "spec.meshIssuerRef needs the right to create certificaterequests in this namespace: get it, or have this namespace added to the chart value trustedNamespaces"
+      reason: Forbidden
     - expression: size(variables.added) <= {{ $checks }}
       message: "one write can add at most {{ $checks }} references to other namespaces: add them in several steps"
       reason: Forbidden

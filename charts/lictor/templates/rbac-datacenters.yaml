@@ -38,6 +38,10 @@ rules:
   - apiGroups: [cert-manager.io]
     resources: [certificates]
     verbs: [get, create, patch, delete]
+  # spec.meshIssuerRef.
+  - apiGroups: [cert-manager.io]
+    resources: [certificaterequests]
+    verbs: [get, create, delete]
   # spec.nodeAgents.
   - apiGroups: [apps]
     resources: [daemonsets]

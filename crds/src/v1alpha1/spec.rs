@@ -15,7 +15,7 @@ use super::inject::{Inject, Naming};
 use super::monitoring::Monitoring;
 use super::node_agents::NodeAgents;
 use super::recovery::Recovery;
-use super::rotation::{Gossip, Tls};
+use super::rotation::{Gossip, IssuerRef, Tls};
 use super::servers::Servers;
 use super::status::ConsulDatacenterStatus;
 use super::sync::CatalogSync;
@@ -71,6 +71,9 @@ pub const DEFAULT_DATACENTER: &str = "dc1";
         "self.spec.federation.advertise != 'LoadBalancer' || !has(self.spec.gateways) || !has(self.spec.gateways.mesh) \
          || !has(self.spec.gateways.mesh.federation) || !self.spec.gateways.mesh.federation"
     ).message("spec.gateways.mesh.federation replaces the servers' load balancers: remove spec.federation.advertise"),
+    validation = Rule::new("!has(self.spec.federation.primary) || !has(self.spec.meshIssuerRef)").message(
+        "the primary signs the mesh CA of a secondary: set spec.meshIssuerRef there"
+    ),
     validation = Rule::new("self.metadata.name.size() <= 40").message(
         "metadata.name must have at most 40 characters: pod names and DNS records are derived from it"
     ),
@@ -127,6 +130,11 @@ pub struct ConsulDatacenterSpec {
     /// The server CA and the servers' certificate.
     #[serde(default)]
     pub tls: Tls,
+
+    /// The cert-manager issuer that signs the mesh CA. The CA's key stays in the servers. Removing this returns to a
+    /// generated root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mesh_issuer_ref: Option<IssuerRef>,
 
     /// Rotation of the key that encrypts gossip.
     #[serde(default)]

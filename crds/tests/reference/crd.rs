@@ -12,7 +12,7 @@ API version `lictor.dev/v1alpha1`, namespaced, short name `cdc`.
 `spec: {}` is valid and selects every default. `kubectl explain consuldatacenter.spec` shows the same descriptions.
 
 [Install](../how-to/kubernetes/install.md) has an example and lists the objects that the operator creates.
-[Troubleshoot](../how-to/kubernetes/troubleshoot.md#conditions) explains the conditions and their reasons.
+[Conditions](conditions.md) lists their reasons.
 ";
 
 const BACKUP_INTRODUCTION: &str = "\

@@ -18,6 +18,7 @@ mod flow;
 mod gossip;
 mod keys;
 mod members;
+mod mesh_issuer;
 mod monitoring;
 mod node_agents;
 mod observation;
@@ -311,6 +312,7 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
     if outcome.validation_error.is_none() {
         monitoring::sync(&pass, &mut outcome).await;
         node_agents::sync(&pass, &mut outcome).await;
+        mesh_issuer::sync(&pass, &mut outcome).await;
     }
     outcome.validation_error = outcome.validation_error.take().or_else(|| pass.state.stall());
     restore::report(&pass, &mut outcome);

@@ -52,7 +52,7 @@ pub(crate) fn issues_the_server_certificate(fixture: &Fixture) -> Outcome {
 }
 
 /// The module has the CRDs as Helm templates, whose actions only add labels and annotations.
-fn install_crds(harness: &Harness) -> Outcome {
+pub(super) fn install_crds(harness: &Harness) -> Outcome {
     let directory = super::module_directory("github.com/cert-manager/cert-manager")?.join("deploy/crds");
     for name in ["certificaterequests", "certificates", "clusterissuers", "issuers"] {
         let path = directory.join(format!("crd-{name}.yaml"));

@@ -38,6 +38,7 @@ pub(crate) fn datacenter_has_only_its_authors_rights(fixture: &Fixture) -> Outco
     expect(harness, "ConsulACLToken", token, Some("create secrets in the namespace shop"))?;
     expect(harness, DATACENTER, json!({"inject": {"namespaceSelector": {}}}), Some("can select any namespace"))?;
     expect(harness, DATACENTER, json!({"sync": {"toCatalog": {}}}), Some("in all namespaces"))?;
+    expect(harness, DATACENTER, json!({"meshIssuerRef": {"name": "a"}}), Some("create certificaterequests"))?;
 
     // What an administrator has written stays, and the team can change the rest.
     let existing = |namespace: &str| json!({"paused": true, "inject": {"namespaces": ["shop", namespace]}});

@@ -11,7 +11,7 @@ const FEATURES: &[(&str, Outcome, &str)] = &[
     (
         "global.secretsBackend.vault",
         Unsupported,
-        "keys are in Kubernetes Secrets, and the built-in CA signs certificates",
+        "keys are in Kubernetes Secrets; Vault can sign the mesh CA, by 'lictor connect ca set-config'",
     ),
     (
         "global.adminPartitions",

@@ -143,7 +143,7 @@ fn extra_config(values: &mut Conversion) {
         let key = format!("{KEY}.{field}");
         let text = format!("{field} {value}").to_ascii_lowercase();
         if text.contains("vault") || text.contains("aws-pca") {
-            values.note(Unsupported, &key, "only the built-in CA signs certificates");
+            values.note(Unsupported, &key, "set the issuer by spec.meshIssuerRef or 'lictor connect ca set-config'");
         } else if SECRET_WORDS.iter().any(|word| text.contains(word)) {
             values.note(Warning, &key, "is left out, because it may hold a secret");
         } else {

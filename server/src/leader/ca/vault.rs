@@ -14,7 +14,7 @@ use lictor_types::ApiError;
 use lictor_types::ca::CaSettings;
 use rustls::ClientConfig;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::datacenter::ServerDatacenter;
 
@@ -26,6 +26,8 @@ const ERROR_CHARS_MAX: usize = 300;
 /// Vault's errors for a missing engine, and for an engine without a CA.
 const NO_MOUNT: &str = "no handler for route";
 const NO_CA: &str = "no default issuer";
+/// Vault backdates by 30 s, and rejects the result under a root that is younger.
+const YOUNG_ROOT: &str = "notBefore before signer";
 
 pub(super) struct Vault<'a> {
     config: &'a VaultConfig,
@@ -49,7 +51,8 @@ impl<'a> Vault<'a> {
             let token = self.token().await?;
             let post = |path: String, body| self.send(namespace, &token, path, body);
             let request = json!({ "csr": csr_pem, "use_csr_values": true, "ttl": settings.intermediate_seconds() });
-            let sign = || post(format!("{mount}/root/sign-intermediate"), request.clone());
+            let path = format!("{mount}/root/sign-intermediate");
+let sign = || post(path.clone(), request.clone());
             let signed = match sign().await {
                 Err(cause) if cause.contains(NO_MOUNT) || cause.contains(NO_CA) => {
                     let both = |error| format!("{cause}; creating it failed: {error}");
@@ -62,6 +65,12 @@ impl<'a> Vault<'a> {
                     post(format!("{mount}/root/generate/internal"), root).await.map_err(both)?;
                     tracing::warn!(mount, "generated a root in Vault, because RootPKIPath had none");
                     sign().await?
+                }
+                Err(cause) if cause.contains(YOUNG_ROOT) => {
+                    sleep(Duration::from_secs(1)).await;
+                    let mut request = request.clone();
+                    request["not_before_duration"] = "1s".into();
+                    post(path.clone(), request).await?
                 }
                 signed => signed?,
             };

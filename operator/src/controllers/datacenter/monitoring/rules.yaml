@@ -180,6 +180,14 @@ groups:
         annotations:
           summary: The mesh root CA of $datacenter expires within 30 days.
           runbook: docs/how-to/kubernetes/runbook.md#lictormeshcaexpiring
+      - alert: LictorMeshIssuerWaiting
+        expr: >-
+          max by (lictor_datacenter) (consul_mesh_issuer_waiting{lictor_datacenter="$datacenter"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The mesh CA of $datacenter awaits its outside issuer.
+          runbook: docs/how-to/kubernetes/runbook.md#lictormeshissuerwaiting
       - alert: LictorWebhookCertificateExpiring
         expr: >-
           min by (lictor_datacenter)

@@ -313,6 +313,7 @@ impl State {
                 return Ok(json!({ "Stats": stats, "Meta": { "lictor-version": self.version } }));
             }
             _ if self.leader.is_none() => return Err((500, "No cluster leader")),
+            ("GET", "/v1/connect/ca/issuer") => return Ok(Value::Null),
             ("GET", "/v1/operator/raft/configuration") => {
                 let peer = |(ordinal, id): (&i64, &String)| {
                     let (node, leads) = (format!("dc1-server-{ordinal}"), self.leader == Some(*ordinal));
