@@ -24,11 +24,12 @@ type Written = (Vec<ByteVec>, Store);
 type Folder = (&'static str, fn() -> Written);
 
 /// All golden folders.
-const FOLDERS: [Folder; 4] = [
+const FOLDERS: [Folder; 5] = [
     ("release-0.1.0", write),
     ("release-0.1.0-access", write_access),
     ("service-release", write_service_release),
     ("peering", super::peering::write),
+    ("issuer", super::issuer::write),
 ];
 
 /// An upper bound on command and section numbers.

@@ -1,0 +1,22 @@
+//! Generates the golden log of the mesh CA's outside issuer.
+
+use lictor_state::{ExtendedChange, ExtendedEnvelope, Store};
+use lictor_types::command::Effect;
+use lictor_types::issuer::{Issuer, IssuerChange, IssuerRequest};
+use lictor_types::{Index, Timestamp, encoding};
+use minicbor::bytes::ByteVec;
+
+pub(super) fn write() -> (Vec<ByteVec>, Store) {
+    let mut request = IssuerRequest::new("CSR".into(), vec![1]);
+    request.chain_pem = Some("CHAIN".into());
+    let mut issuer = Issuer::default();
+    issuer.name = "company".into();
+    issuer.sealed_vault = vec![2];
+    issuer.request = Some(request);
+    issuer.error = "denied".into();
+    let change = ExtendedChange::Issuer(IssuerChange::new(Index(0), Some(issuer)).into());
+    let envelope = ExtendedEnvelope::new(change, Timestamp(1), Timestamp(1));
+    let mut store = Store::new();
+    assert_eq!(store.apply_extended(&envelope).outcome.effect, Effect::Applied);
+    (vec![encoding::encode(&envelope).into()], store)
+}
