@@ -7,6 +7,7 @@
 mod jwt;
 mod kubernetes;
 mod login;
+pub(crate) mod oidc;
 pub(crate) mod rules;
 mod viewer;
 

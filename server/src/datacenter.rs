@@ -250,6 +250,9 @@ impl ServerDatacenter {
         if let Command::IntentionsSet(set) = authorized.get() {
             Box::pin(self.admit_intentions(&set.entry)).await?;
         }
+        if let Command::AclSet(set) = authorized.get() {
+            Box::pin(self.admit_oidc(&set.row)).await?;
+        }
         if let Command::PreparedQuerySet(set) = authorized.get() {
             Box::pin(self.admit_prepared_query(&set.query.service)).await?;
         }

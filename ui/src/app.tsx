@@ -2,6 +2,7 @@
 
 import { useEffect, useState } from "preact/hooks";
 import { AclPage } from "./acl/page";
+import { SignOnButtons, signOff } from "./acl/sign-on";
 import { ask, isDenied, Refused, setToken, token, v1 } from "./api";
 import { forgetAnswers, useAnswer } from "./hooks";
 import { ASK_TOKEN, Dialog, go, Link, Problem, useDoing } from "./parts";
@@ -186,6 +187,7 @@ function Who({ changed }: { changed: () => void }) {
     });
   };
   const forget = () => {
+    signOff();
     setToken("");
     changed();
   };
@@ -197,6 +199,7 @@ function Who({ changed }: { changed: () => void }) {
       {isOpen && (
         <Dialog title="Log in with an ACL token" close={() => open(false)}>
           {name && <p>Logged in as {name}</p>}
+          <SignOnButtons />
           <form onSubmit={use}>
             <label>
               Secret ID

@@ -1,6 +1,7 @@
 import { render } from "preact";
+import { isCallback, SignOnCallback } from "./acl/sign-on";
 import { App } from "./app";
 import "./style.css";
 import "./traffic/style.css";
 
-render(<App />, document.body);
+render(isCallback() ? <SignOnCallback /> : <App />, document.body);

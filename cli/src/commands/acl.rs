@@ -1,6 +1,7 @@
 //! `lictor acl`: manages access control.
 
 mod auth_method;
+mod oidc;
 mod policy;
 mod role;
 mod token;

@@ -29,6 +29,7 @@ pub(crate) mod kv;
 pub(crate) mod leaf;
 pub(crate) mod metrics;
 pub(crate) mod monitor;
+pub(crate) mod oidc;
 pub(crate) mod operator;
 pub(crate) mod operator_raft;
 pub(crate) mod peering;

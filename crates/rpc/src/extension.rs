@@ -4,6 +4,7 @@
 //! [`crate::Datacenter::inquire`]. A server that lacks a method or a variant rejects the call, which the caller sees as
 //! [`unsupported`]. Field numbers are permanent.
 
+mod oidc;
 mod query;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,10 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use lictor_peering::{PeeringCommand, SetIntentions, StreamStatus};
 use lictor_types::issuer::IssuerCommand;
 use lictor_types::rpc::SignLeaf;
-use lictor_types::{ApiError, Credential, NodeName};
+use lictor_types::{ApiError, Credential, NodeName, Token};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 
+pub use oidc::*;
 pub use query::*;
 
 /// Path of the gRPC method of commands.
@@ -66,12 +68,18 @@ pub enum ExtendedCommand {
     /// Changes the mesh CA's outside issuer.
     #[n(11)]
     Issuer(#[n(0)] Box<IssuerCommand>),
+    /// A step of a single sign-on. It needs no token.
+    #[n(12)]
+    Oidc(#[n(0)] OidcCommand),
 }
 
 impl ExtendedCommand {
     /// Whether any agent may send it, because its token authorizes it. Other commands pass only between servers.
     pub fn is_of_user(&self) -> bool {
-        matches!(self, Self::Peering(_) | Self::SetIntentions(_) | Self::SignMeshGateway(_) | Self::Issuer(_))
+        matches!(
+            self,
+            Self::Peering(_) | Self::SetIntentions(_) | Self::SignMeshGateway(_) | Self::Issuer(_) | Self::Oidc(_)
+        )
     }
 }
 
@@ -104,6 +112,12 @@ pub enum ExtendedOutcome {
     /// A certificate chain, as PEM.
     #[n(7)]
     Chain(#[n(0)] String),
+    /// The display name of each auth method, by name.
+    #[n(8)]
+    AuthMethods(#[n(0)] BTreeMap<String, String>),
+    /// A new token, with its secret.
+    #[n(9)]
+    Token(#[n(0)] Box<Token>),
 }
 
 /// See [`ExtendedCommand::ReportServer`].

@@ -18,7 +18,7 @@ use serde_json::{Map, Value};
 
 use super::login::Outsider;
 pub(crate) use key_sets::KeySets;
-use key_sets::{Published, Source};
+pub(super) use key_sets::{Published, Source};
 
 /// The auth method's `Type`.
 pub(super) const KIND: &str = "jwt";
@@ -29,7 +29,7 @@ const LEEWAY: Duration = Duration::from_secs(150);
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Config {
+pub(super) struct Config {
     #[serde(rename = "JWTValidationPubKeys")]
     public_keys: Vec<String>,
     #[serde(rename = "JWKSURL")]
@@ -42,7 +42,7 @@ struct Config {
     discovery_ca: String,
     #[serde(rename = "JWTSupportedAlgs")]
     algorithms: Vec<String>,
-    bound_audiences: Vec<String>,
+    pub(super) bound_audiences: Vec<String>,
     bound_issuer: String,
     claim_mappings: BTreeMap<String, String>,
     list_claim_mappings: BTreeMap<String, String>,
@@ -51,10 +51,21 @@ struct Config {
     clock_skew_leeway: Value,
 }
 
+/// Decodes an auth method's configuration, in which null is absent.
+pub(super) fn decode<T: serde::de::DeserializeOwned>(config: &Opaque) -> Result<T, String> {
+    let map = config.iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.clone(), value.clone()));
+    serde_json::from_value(Value::Object(map.collect())).map_err(|error| format!("Config: {error}"))
+}
+
 impl Config {
-    fn read(config: &Opaque) -> Result<Self, String> {
-        let map = config.iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.clone(), value.clone()));
-        serde_json::from_value(Value::Object(map.collect())).map_err(|error| format!("Config: {error}"))
+    pub(super) fn read(config: &Opaque) -> Result<Self, String> {
+        decode(config)
+    }
+
+    /// Whether `claims` has every claim that is mapped.
+    pub(super) fn is_complete(&self, claims: &Map<String, Value>) -> bool {
+        let mut names = self.claim_mappings.keys().chain(self.list_claim_mappings.keys());
+        names.all(|name| at(claims, name).is_some() || claims.contains_key(name))
     }
 
     /// The accepted algorithms. Only asymmetric ones are allowed.
@@ -67,7 +78,7 @@ impl Config {
         self.algorithms.iter().map(known).collect()
     }
 
-    fn source(&self) -> Source {
+    pub(super) fn source(&self) -> Source {
         let is_discovery = self.keys_url.is_empty();
         let (url, ca) =
             if is_discovery { (&self.discovery_url, &self.discovery_ca) } else { (&self.keys_url, &self.keys_ca) };
@@ -140,6 +151,16 @@ pub(super) async fn verify(
     now: SystemTime,
 ) -> Result<Outsider, ApiError> {
     let config = Config::read(config).map_err(ApiError::failed)?;
+    Ok(outsider(&config, &verified_claims(resolver, keys, &config, token, now).await?))
+}
+
+pub(super) async fn verified_claims(
+    resolver: &Resolver,
+    keys: &KeySets,
+    config: &Config,
+    token: &str,
+    now: SystemTime,
+) -> Result<Map<String, Value>, ApiError> {
     let invalid = |reason: String| ApiError::permission_denied(format!("invalid JWT: {reason}"));
     let algorithms = config.algorithms().map_err(ApiError::failed)?;
     let token = Unverified::parse(token, |it| algorithms.contains(&it)).map_err(invalid)?;
@@ -149,10 +170,10 @@ pub(super) async fn verify(
         token.claims_signed_by(config.own_keys().map_err(ApiError::failed)?.iter()).map(|claims| (claims, None))
     };
     let (claims, issuer) = signed.ok_or_else(|| invalid("no configured key matches its signature".into()))?;
-    check_times(&config, &claims, now)
-        .and_then(|()| check_origin(&config, issuer.as_deref(), &claims))
+    check_times(config, &claims, now)
+        .and_then(|()| check_origin(config, issuer.as_deref(), &claims))
         .map_err(invalid)?;
-    Ok(outsider(&config, &claims))
+    Ok(claims)
 }
 
 /// Returns the claims and the discovered issuer, if a published key signed `token`. Keys are fetched again if no cached
@@ -222,7 +243,7 @@ fn check_origin(config: &Config, discovered: Option<&str>, claims: &Map<String, 
 }
 
 /// Applies the method's claim mappings to the verified claims.
-fn outsider(config: &Config, claims: &Map<String, Value>) -> Outsider {
+pub(super) fn outsider(config: &Config, claims: &Map<String, Value>) -> Outsider {
     let claim = |name: &str| match name.starts_with('/') {
         true => at(claims, name),
         false => claims.get(name),

@@ -8,7 +8,7 @@ use lictor_state::access::LeaderTask;
 use lictor_types::acl::{AclLogin, AclRow, AclSet, AuthMethod, BindingRule, Link, TemplateVariables, TemplatedPolicy};
 use lictor_types::{ApiError, Command, Report, Token, duration, viewer};
 
-use super::{TOKEN_LIFETIME_MAX, jwt, kubernetes};
+use super::{TOKEN_LIFETIME_MAX, jwt, kubernetes, oidc};
 use crate::datacenter::ServerDatacenter;
 
 pub(crate) use jwt::KeySets;
@@ -86,7 +86,13 @@ pub(super) fn check_method(method: &mut AuthMethod) -> Result<(), ApiError> {
     match &*method.kind {
         kubernetes::KIND => kubernetes::check(&method.config).map_err(invalid)?,
         jwt::KIND => jwt::check(&method.config).map_err(invalid)?,
-        _ => return Err(invalid("Type should be one of: [jwt kubernetes]".into())),
+        oidc::KIND => {
+            oidc::check(&method.config).map_err(invalid)?;
+            if lifetime_of(method).map_err(invalid)?.is_none() {
+                method.max_token_ttl = oidc::TOKEN_TTL.into();
+            }
+        }
+        _ => return Err(invalid("Type should be one of: [jwt kubernetes oidc]".into())),
     }
     if !matches!(&*method.token_locality, "" | "local" | "global") {
         return Err(invalid(format!("TokenLocality {:?} should be one of 'local' or 'global'", method.token_locality)));
@@ -119,7 +125,7 @@ pub(super) fn check_rule(kind: &str, rule: &BindingRule) -> Result<(), ApiError>
     selector(kind, &rule.selector)?;
     let is_known = |name: &str| match (kind, name.split_once('.')) {
         (kubernetes::KIND, Some(("serviceaccount", key))) => kubernetes::FIELDS.contains(&key),
-        (jwt::KIND, Some(("value", _))) => true,
+        (jwt::KIND | oidc::KIND, Some(("value", _))) => true,
         _ => false,
     };
     let texts = std::iter::once(&rule.bind_name).chain(rule.bind_vars.values());
@@ -137,20 +143,30 @@ impl ServerDatacenter {
         if let Some(kubernetes) = self.logins.kubernetes.as_ref().filter(|_| login.auth_method == viewer::AUTH_METHOD) {
             return self.viewer_token(&kubernetes.review_viewer(&login.bearer_token).await?).await;
         }
-        let method = self.published.load().auth_method(&login.auth_method).cloned();
-        let Some(mut method) = method else {
-            let text = format!("ACL not found: auth method {:?} not found", login.auth_method);
-            return Err(ApiError::new(lictor_types::error::ErrorKind::Forbidden, text));
-        };
-        self.unseal_method(&mut method)?;
+        let method = self.unsealed_method(&login.auth_method)?;
         let verified = tokio::time::timeout(VERIFY_LIMIT, self.verified(&method, &login.bearer_token)).await;
         let outsider = verified.map_err(|_| {
             ApiError::failed(format!("the auth method {:?} took longer than {VERIFY_LIMIT:?}", method.name))
         })??;
         let mut token = self.token_for(&method, &outsider)?;
         token.description = description(&login.meta)?;
+        self.store_login(&method, token).await
+    }
+
+    pub(super) fn unsealed_method(&self, name: &str) -> Result<AuthMethod, ApiError> {
+        let method = self.published.load().auth_method(name).cloned();
+        let Some(mut method) = method else {
+            let text = format!("ACL not found: auth method {name:?} not found");
+            return Err(ApiError::new(lictor_types::error::ErrorKind::Forbidden, text));
+        };
+        self.unseal_method(&mut method)?;
+        Ok(method)
+    }
+
+    /// Creates the token of a verified login.
+    pub(super) async fn store_login(&self, method: &AuthMethod, token: Token) -> Result<Report, ApiError> {
         let accessor_id = token.accessor_id.clone();
-        let lifetime = lifetime_of(&method).map_err(ApiError::failed)?;
+        let lifetime = lifetime_of(method).map_err(ApiError::failed)?;
         let mut set =
             self.prepared_acl(AclSet { row: AclRow::Token(Box::new(token)), create: true, lifetime_nanos: None })?;
         if let AclRow::Token(token) = &mut set.row {
@@ -169,12 +185,13 @@ impl ServerDatacenter {
         };
         match &*method.kind {
             kubernetes::KIND => kubernetes::verify(resolver, &method.config, bearer_token).await,
+            oidc::KIND => Err(ApiError::bad_request("this auth method needs a browser: run `lictor login -type oidc`")),
             _ => jwt::verify(resolver, &self.logins.keys, &method.config, bearer_token, self.clock.now()).await,
         }
     }
 
     /// Builds a token by applying the method's binding rules to an identity.
-    fn token_for(&self, method: &AuthMethod, outsider: &Outsider) -> Result<Token, ApiError> {
+    pub(super) fn token_for(&self, method: &AuthMethod, outsider: &Outsider) -> Result<Token, ApiError> {
         let store = self.published.load();
         // Only the primary datacenter creates global tokens.
         let local = method.token_locality != "global" || self.settings.primary.is_some();

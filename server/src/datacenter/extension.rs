@@ -66,6 +66,7 @@ impl ServerDatacenter {
             ExtendedCommand::Issuer(command) => {
                 Box::pin(self.execute_issuer(credential, *command)).await.map(|()| ExtendedOutcome::Done)
             }
+            ExtendedCommand::Oidc(command) => Box::pin(self.execute_oidc(command)).await,
             ExtendedCommand::PeeringStreams => Ok(ExtendedOutcome::PeeringStreams(self.peerings.streams())),
             ExtendedCommand::SetIntentions(set) => Box::pin(self.set_peered_intentions(credential, set)).await,
             ExtendedCommand::SignMeshGateway(request) => {

@@ -16,7 +16,11 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(1);
 impl ServerDatacenter {
     pub(super) fn own_features(&self) -> BTreeSet<String> {
         let peering = self.is_peering_enabled().then_some(lictor_peering::FEATURE);
-        peering.into_iter().chain([namespace_wildcard::FEATURE, issuer::FEATURE]).map(str::to_owned).collect()
+        peering
+            .into_iter()
+            .chain([namespace_wildcard::FEATURE, issuer::FEATURE, crate::acl::oidc::KIND])
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Rejects the first use of peering unless every server can take part.

@@ -48,6 +48,7 @@ pub struct LoginMethods {
     pub resolver: Option<Resolver>,
     /// The JWKS cache of `jwt` auth methods.
     pub(crate) keys: KeySets,
+    pub(crate) oidc: crate::acl::oidc::Permits,
     /// Serializes the logins that claim related service names for the first time.
     pub(crate) first_claims: names::ClaimLocks,
 }

@@ -6,7 +6,7 @@ import { CodeField, SelectField, TextField } from "../forms/fields";
 import { useOnce } from "../hooks";
 import type { AclResource, FieldsProps } from "./resource";
 
-const TYPES = { kubernetes: "Kubernetes", jwt: "JWT" };
+const TYPES = { kubernetes: "Kubernetes", jwt: "JWT", oidc: "OIDC" };
 const LOCALITIES = { local: "Local", global: "Global" };
 
 interface AuthMethod {
@@ -31,6 +31,7 @@ interface BindingRule {
 const EXAMPLE_CONFIGS: Record<AuthMethod["Type"], object> = {
   kubernetes: { Host: "https://kubernetes.default.svc", CACert: "<PEM>", ServiceAccountJWT: "<JWT>" },
   jwt: { JWKSURL: "https://issuer.example.com/keys", BoundAudiences: ["lictor"] },
+  oidc: { OIDCDiscoveryURL: "https://issuer.example.com", OIDCClientID: "lictor", AllowedRedirectURIs: ["<URL>"] },
 };
 
 export const authMethods: AclResource<AuthMethod> = {

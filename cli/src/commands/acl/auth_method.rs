@@ -62,7 +62,7 @@ pub(crate) struct MethodFlags {
     /// Description of the auth method.
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
-    /// Lifetime of tokens created by this auth method. By default they are valid until logout.
+    /// Lifetime of tokens created by this auth method. By default they are valid until logout, or 8h with `oidc`.
     #[arg(long, value_name = "DURATION")]
     max_token_ttl: Option<String>,
     /// Kind of token to create: `local` or `global`.
@@ -85,7 +85,7 @@ pub(crate) struct MethodFlags {
 /// Flags of `lictor acl auth-method create`.
 #[derive(Args)]
 pub(crate) struct CreateMethodFlags {
-    /// Type of the auth method: `kubernetes` or `jwt`.
+    /// Type of the auth method: `kubernetes`, `jwt` or `oidc`.
     #[arg(long = "type", value_name = "TYPE")]
     kind: String,
     #[command(flatten)]
@@ -388,12 +388,15 @@ pub(crate) struct LoginFlags {
     /// Name of the auth method to log in with.
     #[arg(long, value_name = "NAME")]
     method: String,
-    /// Type of the auth method. Ignored: the servers already know it.
+    /// Type of the auth method. `oidc` logs in with a browser; the servers know any other.
     #[arg(long = "type", value_name = "TYPE")]
-    _kind: Option<String>,
+    kind: Option<String>,
     /// File containing the bearer token to present to the auth method.
     #[arg(long, value_name = "FILE")]
-    bearer_token_file: PathBuf,
+    bearer_token_file: Option<PathBuf>,
+    /// Address at which the browser returns from the OIDC provider.
+    #[arg(long, value_name = "HOST:PORT", default_value = "localhost:8550")]
+    oidc_callback_listen_addr: String,
     /// File to write the new token's secret ID to, with mode 0600.
     #[arg(long, value_name = "FILE")]
     token_sink_file: PathBuf,
@@ -404,15 +407,25 @@ pub(crate) struct LoginFlags {
     api: ApiFlags,
 }
 
-/// Exchanges a bearer token for an ACL token.
+/// Exchanges a bearer token, or a login in a browser, for an ACL token.
 pub(crate) async fn log_in(flags: LoginFlags) -> Result<Output, Failure> {
-    let bearer_token = input::text("The bearer token", &input::file(&flags.bearer_token_file)?)?;
-    if bearer_token.trim().is_empty() {
-        return Err(Failure::new(format!("No bearer token found in {}", flags.bearer_token_file.display())));
-    }
     let meta: std::collections::BTreeMap<String, String> = flags.meta.into_iter().collect();
-    let body = json!({ "AuthMethod": flags.method, "BearerToken": bearer_token.trim(), "Meta": meta });
-    let made = Api::connect(&flags.api)?.client().post_json("/v1/acl/login", &[], &body).await;
+    let mut body = json!({ "AuthMethod": flags.method, "Meta": meta });
+    let api = Api::connect(&flags.api)?;
+    let path = if let Some(file) = &flags.bearer_token_file {
+        let bearer_token = input::text("The bearer token", &input::file(file)?)?;
+        if bearer_token.trim().is_empty() {
+            return Err(Failure::new(format!("No bearer token found in {}", file.display())));
+        }
+        body["BearerToken"] = bearer_token.trim().into();
+        "/v1/acl/login"
+    } else if flags.kind.as_deref() == Some("oidc") {
+        super::oidc::authorize(&api, &flags.oidc_callback_listen_addr, &mut body).await?;
+        "/v1/acl/oidc/callback"
+    } else {
+        return Err(Failure::new("Missing required '-bearer-token-file' flag, or '-type oidc'"));
+    };
+    let made = api.client().post_json(path, &[], &body).await;
     let made = made.map_err(Failure::because("Error logging in"))?;
     let made: Value = serde_json::from_slice(&made).map_err(Failure::because("Error logging in"))?;
     let secret = made["SecretID"].as_str().unwrap_or_default();

@@ -23,17 +23,33 @@ const SOURCES_MAX: usize = 64;
 
 /// Where keys are published. The CA is part of it, so that no method gets keys that it would not have trusted.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Source {
+pub(in crate::acl) struct Source {
     pub(super) url: String,
     pub(super) ca: String,
     pub(super) is_discovery: bool,
 }
 
 /// The keys of a source.
-pub(super) struct Published {
+pub(in crate::acl) struct Published {
     /// The issuer that discovery named.
     pub(super) issuer: Option<String>,
     pub(super) keys: KeySet,
+    pub(in crate::acl) endpoints: Endpoints,
+}
+
+/// What discovery reports for a login in a browser.
+#[derive(Default, Deserialize)]
+pub(in crate::acl) struct Endpoints {
+    pub(in crate::acl) authorization_endpoint: Option<String>,
+    pub(in crate::acl) token_endpoint: Option<String>,
+    pub(in crate::acl) userinfo_endpoint: Option<String>,
+    pub(in crate::acl) token_endpoint_auth_methods_supported: Option<Vec<String>>,
+}
+
+impl Source {
+    pub(in crate::acl) fn roots(&self) -> Result<rustls::RootCertStore, String> {
+        if self.ca.is_empty() { http_client::machine_roots() } else { http_client::roots_of(&self.ca) }
+    }
 }
 
 type Fetched = Result<Arc<Published>, String>;
@@ -51,13 +67,13 @@ struct Entry {
 
 impl KeySets {
     /// The cached keys of `source`, unless they are too old.
-    pub(super) fn cached(&self, source: &Source) -> Option<Arc<Published>> {
+    pub(in crate::acl) fn cached(&self, source: &Source) -> Option<Arc<Published>> {
         let (at, keys) = self.0.lock().get(source)?.cached.lock().clone()?;
         (at.elapsed() < AGE_MAX).then_some(keys)
     }
 
     /// The result of a fetch that began after this call. Concurrent callers share it.
-    pub(super) async fn refresh(&self, resolver: &Resolver, source: &Source) -> Fetched {
+    pub(in crate::acl) async fn refresh(&self, resolver: &Resolver, source: &Source) -> Fetched {
         let (called, entry) = (Instant::now(), self.entry(source));
         let mut last = entry.last.lock().await;
         match &*last {
@@ -95,15 +111,18 @@ struct Discovery {
 }
 
 async fn fetch(resolver: &Resolver, source: &Source) -> Result<Published, String> {
-    let roots = || if source.ca.is_empty() { http_client::machine_roots() } else { http_client::roots_of(&source.ca) };
+    let roots = || source.roots();
+    let mut endpoints = Endpoints::default();
     let (mut url, mut issuer) = (source.url.clone(), None);
     if source.is_discovery {
         let document = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
         let body = http_client::get(resolver, &roots, &document).await?;
+        // The method `jwt` needs none of them.
+        endpoints = serde_json::from_slice(&body).unwrap_or_default();
         let body: Discovery = serde_json::from_slice(&body).map_err(|error| format!("{document}: {error}"))?;
         issuer = Some(body.issuer.filter(|it| !it.is_empty()).unwrap_or(url));
         url = body.jwks_uri;
     }
     let body = http_client::get(resolver, &roots, &url).await?;
-    Ok(Published { issuer, keys: KeySet::parse(&body).map_err(|error| format!("{url}: {error}"))? })
+    Ok(Published { issuer, endpoints, keys: KeySet::parse(&body).map_err(|error| format!("{url}: {error}"))? })
 }

@@ -1,0 +1,111 @@
+//! The `oidc` auth method: the authorization code flow, with PKCE, state and nonce. It runs on the leader.
+//!
+//! Invariants
+//! - Anyone may begin a login, so that stores nothing. A new leader can finish it.
+//! - A login's token has an accessor that follows from its state, so a state has one token at a time.
+
+mod provider;
+mod state;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lictor_rpc::extension::{self, ExtendedOutcome, ExtendedResponse, OidcCommand};
+use lictor_state::access::{Authorized, LeaderTask};
+use lictor_types::acl::{AclKind, AclQuery, AclRow, AclWhich, AuthMethod};
+use lictor_types::error::ErrorKind;
+use lictor_types::{Answer, ApiError, Credential, Query, Report};
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::datacenter::ServerDatacenter;
+use provider::Provider;
+pub(super) use provider::check;
+use state::State;
+
+/// The auth method's `Type`, and the feature of servers that know it.
+pub(crate) const KIND: &str = "oidc";
+/// The default of `MaxTokenTTL`. Nothing else ends the access of a user who has left.
+pub(super) const TOKEN_TTL: &str = "8h";
+/// Timeout of one step. It is below the time that a follower waits for the leader.
+const STEP_LIMIT: Duration = Duration::from_secs(6);
+const EXCHANGES_MAX: usize = 64;
+
+/// Bounds the connections to providers.
+pub(crate) struct Permits(Semaphore);
+
+impl Default for Permits {
+    fn default() -> Self {
+        Self(Semaphore::new(EXCHANGES_MAX))
+    }
+}
+
+impl ServerDatacenter {
+    /// A leader of an earlier release would accept the provider's tokens as a method `jwt` does.
+    pub(crate) async fn admit_oidc(&self, row: &AclRow) -> Result<(), ApiError> {
+        match row {
+            AclRow::AuthMethod(method) if method.kind == KIND && self.oidc_methods().is_empty() => {
+                self.require_feature(KIND, "the auth method oidc").await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) async fn execute_oidc(&self, command: OidcCommand) -> ExtendedResponse {
+        self.fresh().await?;
+        let late = |_| ApiError::failed(format!("the OIDC provider did not respond in {STEP_LIMIT:?}"));
+        match command {
+            OidcCommand::Methods => Ok(ExtendedOutcome::AuthMethods(self.oidc_methods())),
+            OidcCommand::AuthUrl { method, client_nonce, redirect_uri, meta } => {
+                let method = self.oidc_method(&method)?;
+                let state = State::new(self.rng.uuid(), redirect_uri, meta, self.now())?;
+                let signed = state.sign(&self.seal, &method.name, &client_nonce);
+                let url = timeout(STEP_LIMIT, Provider::of(self, &method, &state)?.auth_url(&signed)).await;
+                Ok(ExtendedOutcome::Secret(Credential::new(url.map_err(late)??)))
+            }
+            OidcCommand::Callback { method, client_nonce, state, code } => {
+                let method = self.oidc_method(&method)?;
+                let state = State::verify(&state.secret, &self.seal, &method.name, &client_nonce, self.now())?;
+                let accessor_id = state.accessor_id(&self.seal);
+                if self.published.load().token_of(&accessor_id).is_some() {
+                    return Err(ApiError::permission_denied("this login is already complete: begin another"));
+                }
+                let busy = |_| ApiError::new(ErrorKind::TooMany, "too many logins are in progress: try again");
+                let _permit = self.logins.oidc.0.try_acquire().map_err(busy)?;
+                let identity = timeout(STEP_LIMIT, Provider::of(self, &method, &state)?.identify(&code.secret)).await;
+                let (user, outsider) = identity.map_err(late)??;
+                let mut token = self.token_for(&method, &outsider)?;
+                token.accessor_id = accessor_id.clone();
+                token.description = format!("{user} via OIDC login");
+                if !state.meta.is_empty() {
+                    token.description += &format!(": {}", json!(state.meta));
+                }
+                let Report::Token(token) = self.store_login(&method, token).await? else {
+                    return Err(lictor_rpc::datacenter::unexpected_answer());
+                };
+                tracing::info!(method = method.name, user, accessor_id, "a user has logged in");
+                Ok(ExtendedOutcome::Token(token))
+            }
+            _ => Err(extension::unsupported()),
+        }
+    }
+
+    fn oidc_method(&self, name: &str) -> Result<AuthMethod, ApiError> {
+        let method = Some(self.unsealed_method(name)?).filter(|it| it.kind == KIND);
+        method.ok_or_else(|| ApiError::bad_request(format!("the auth method {name:?} is not of the type oidc")))
+    }
+
+    fn oidc_methods(&self) -> BTreeMap<String, String> {
+        let query = Query::Acl(AclQuery { kind: AclKind::AuthMethod, which: AclWhich::All });
+        let Answer::Acl(rows) = self.published.load().answer(&Authorized::system(LeaderTask::Login, query)).answer
+        else {
+            return BTreeMap::new();
+        };
+        let methods = rows.into_iter().filter_map(|row| match row {
+            AclRow::AuthMethod(method) if method.kind == KIND => Some((method.name, method.display_name)),
+            _ => None,
+        });
+        methods.collect()
+    }
+}
