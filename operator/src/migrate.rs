@@ -5,6 +5,7 @@
 mod check;
 mod cluster;
 mod documents;
+mod egress;
 mod gateways;
 mod input;
 mod mesh;

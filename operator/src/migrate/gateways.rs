@@ -137,9 +137,14 @@ fn review_legacy(kind: Kind, object: &Value, is_served: bool, finding: &mut Find
         finding.note(Outcome::Unsupported, "nothing serves this class: give its Gateways gatewayClassName: consul");
     }
     let is_alpha = object["apiVersion"].as_str().is_some_and(|it| it.ends_with("/v1alpha2"));
-    if is_alpha && matches!(kind, Kind::GatewayClass | Kind::Gateway | Kind::HttpRoute) {
+    if is_alpha && matches!(kind, Kind::GatewayClass | Kind::Gateway | Kind::HttpRoute | Kind::ReferenceGrant) {
         let fix = "set apiVersion: gateway.networking.k8s.io/v1beta1";
         finding.note(Outcome::Refused, format!("current CRDs of Gateway API do not serve it as v1alpha2: {fix}"));
+    }
+    // The CRDs of consul-k8s' chart have no other version of it.
+    if is_alpha && kind == Kind::GrpcRoute {
+        finding
+            .note(Outcome::Warning, "current CRDs of Gateway API serve it only as v1: change it when you upgrade them");
     }
 }
 

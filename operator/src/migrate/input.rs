@@ -31,6 +31,8 @@ pub(super) const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 pub(super) struct Input {
     pub snapshot: Snapshot,
     pub assumes_datacenter: bool,
+    /// How the names of the objects of consul-k8s' release begin, if its values set that.
+    pub full_name: Option<String>,
     /// By namespace.
     pub services: BTreeMap<String, Vec<Arc<CachedService>>>,
     /// The Services that request catalog sync.
@@ -60,6 +62,8 @@ pub(super) struct Object {
     pub is_generated: bool,
     /// Its [`release::words`].
     pub words: BTreeSet<String>,
+    /// Its [`release::consul_variables`].
+    pub consul_variables: BTreeSet<String>,
 }
 
 impl Object {
@@ -70,11 +74,13 @@ impl Object {
             || metadata["labels"][MANAGED_BY] == FIELD_MANAGER
             || owners.any(|it| it["kind"] == "Gateway");
         let mut words = BTreeSet::new();
+        let mut consul_variables = BTreeSet::new();
         if !matches!(&*finding.kind, "Secret" | "CustomResourceDefinition" | "ConsulDatacenter") {
             release::words(object, &mut words);
+            release::consul_variables("", object, &mut consul_variables);
         }
         let Finding { kind, namespace, name, .. } = finding.clone();
-        Self { kind, namespace, name, is_generated, words }
+        Self { kind, namespace, name, is_generated, words, consul_variables }
     }
 }
 
@@ -96,7 +102,7 @@ impl Input {
         input.sources.dedup();
         input.has_objects = manifests.iter().any(|it| it.object().is_ok_and(is_object));
         if input.sources == [""] {
-            input.skipped.insert("ConfigMaps and Helm values: check them with -f".to_owned());
+            input.skipped.insert("ConfigMaps, NetworkPolicies and Helm values: check them with -f".to_owned());
         }
         for manifest in manifests {
             input.add(manifest, namespace, &mut findings);
@@ -123,6 +129,7 @@ impl Input {
     fn apply_values(&mut self, findings: &mut [Finding]) {
         let Some((last, _)) = self.layers.last() else { return };
         let merged = values::convert(self.layers.iter().map(|(_, layer)| layer).collect());
+        self.full_name.clone_from(&merged.full_name);
         for (result, key, message) in &merged.notes {
             findings[*last].note(*result, format!("{key}: {message}"));
         }
@@ -234,6 +241,7 @@ impl Input {
             (GATEWAY_API_GROUP, "ReferencePolicy") => {
                 finding.note(Outcome::Unsupported, "grants nothing: change it to a ReferenceGrant of version v1beta1");
             }
+            ("networking.k8s.io", "NetworkPolicy") => self.add_network_policy(&object, finding),
             ("apiextensions.k8s.io", _) => self.definitions.push((at, typed(&object["metadata"])?)),
             _ => match pod_of(&object).transpose()? {
                 Some(pod) => {
@@ -245,6 +253,16 @@ impl Input {
             },
         }
         Ok(())
+    }
+
+    fn add_network_policy(&mut self, policy: &Value, finding: &mut Finding) {
+        const FIX: &str = "sidecars must reach the datacenter's servers on port 8300";
+        let rules = policy["spec"]["egress"].as_array().into_iter().flatten();
+        let ports: Vec<_> = rules.filter_map(|it| it["ports"].as_array()).flatten().map(|it| &it["port"]).collect();
+        if ports.contains(&&json!(8502)) && !ports.contains(&&json!(8300)) {
+            finding.note(Outcome::Warning, format!("allows the port of Consul's servers, but {FIX}"));
+        }
+        self.skipped.insert(format!("each NetworkPolicy: {FIX}, and each other"));
     }
 
     fn add_unread(&mut self, document: &Value, finding: &mut Finding) {

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Decision, Profile};
 use lictor_peering::mesh::{target_datacenter, target_peer};
+use lictor_proxy_config::guards::{Authorizer, AuthorizerTarget};
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespaced::split;
 use serde_json::Value;
 
 use super::input::Input;
-use super::{Finding, Outcome};
+use super::{Finding, Outcome, egress};
 use crate::controllers::policy::resource::Resource;
-use crate::controllers::policy::{protocols, wildcards};
+use crate::controllers::policy::{guards, protocols, wildcards};
 use crate::webhook::injector::Observed;
 
 pub(super) const ALLOW_FIX: &str =
@@ -44,6 +45,10 @@ impl<'a> Mesh<'a> {
     /// What has no effect in an accepted resource.
     pub(super) fn warnings(&self, resource: &Resource, input: &Input) -> Vec<String> {
         let mut warnings = self.denied_by_gateway(resource);
+        if let Some(body) = self.entries.get(&(resource.kind, resource.target.clone())) {
+            warnings.extend(self.denied_authorizers(resource, body));
+            warnings.extend(egress::warnings(self, resource, body));
+        }
         let service = &resource.target;
         let field = resource.desired.as_ref().ok().and_then(|desired| desired.http_field.as_ref());
         if let Some(field) = field.filter(|_| resource.kind != Kind::ServiceResolver && !self.is_http(resource, input))
@@ -55,6 +60,29 @@ impl<'a> Mesh<'a> {
             warnings.push(format!("spec.mutualTLSMode: {fix}; the servers reject the entry without it"));
         }
         warnings
+    }
+
+    /// A sidecar calls an authorizer in the mesh as its own service.
+    fn denied_authorizers(&self, resource: &Resource, body: &Value) -> Vec<String> {
+        let service = &resource.target;
+        let warning = |authorizer: &Authorizer| {
+            let AuthorizerTarget::Service(name) = &authorizer.target else { return None };
+            let is_denied = match resource.kind {
+                Kind::ServiceDefaults => self.denies_by_default(service, name),
+                _ => self.denies_all_by_default(name),
+            };
+            is_denied.then(|| {
+                format!(
+                    "no intention allows the calls to the authorizer {name:?}, so all requests are denied: {ALLOW_FIX}"
+                )
+            })
+        };
+        guards::of(service, body).authorizers.iter().filter_map(warning).collect()
+    }
+
+    /// The bodies of the accepted resources of one kind.
+    pub(super) fn bodies(&self, kind: Kind) -> impl Iterator<Item = &Value> {
+        self.entries.iter().filter(move |((of, _), _)| *of == kind).map(|(_, body)| body)
     }
 
     /// The services of an ingress or terminating gateway to which no intention opens the way.

@@ -73,6 +73,9 @@ pub(super) fn convert(mut layers: Vec<&Layer>) -> Conversion {
     // The values in a release override the files that it names.
     layers.sort_by_key(|layer| layer.release.is_some());
     let mut merged = json!({});
+    if layers.iter().any(|layer| layer.is_before_1_0) {
+        merged = json!({ "client": { "enabled": "-" }, "connectInject": { "enabled": false } });
+    }
     layers.iter().for_each(|layer| extract::merge(&mut merged, &layer.values));
     let mut conversion = Conversion::new(merged);
     let files = layers.iter().filter(|layer| layer.release.is_none()).count();

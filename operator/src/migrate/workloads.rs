@@ -43,7 +43,11 @@ impl Member<'_> {
     /// A line for each upstream that no workload of the input provides.
     pub(super) fn unread_upstreams(&self, meshes: &[Mesh<'_>]) -> Vec<String> {
         let unread = self.upstreams.iter().filter(|it| !meshes[self.mesh].observed.claims.contains_key(*it));
-        unread.map(|it| format!("calls to the upstream {it:?}: its workload is not in the input")).collect()
+        let lines = unread.map(|it| format!("calls to the upstream {it:?}: its workload is not in the input"));
+        let has_query = self.workload.pod.annotations().values().any(|it| it.contains("prepared_query:"));
+        lines
+            .chain(has_query.then(|| "upstreams of prepared queries: import the queries from Consul".to_owned()))
+            .collect()
     }
 
     pub(super) fn is_behind(&self, service: &CachedService) -> bool {
@@ -98,7 +102,8 @@ pub(super) fn review<'a>(input: &'a Input, meshes: &[Mesh<'_>], findings: &mut [
     for member in &members {
         let mesh = &meshes[member.mesh];
         let unreachable = unreachable_services(input, mesh, member, &members, &called);
-        for warning in denied_upstreams(mesh, member).chain(unreachable).chain(behind_ingress(input, mesh, member)) {
+        let warnings = denied_upstreams(mesh, member).chain(unreachable).chain(behind_ingress(input, mesh, member));
+        for warning in warnings.chain(calls_envoy(member.workload)) {
             findings[member.workload.at].note(Outcome::Warning, warning);
         }
     }
@@ -192,6 +197,17 @@ fn behind_ingress(input: &Input, mesh: &Mesh<'_>, member: &Member<'_>) -> Option
         "resets the calls of the Ingress {}, unless its controller has a sidecar and an intention",
         ingress.name
     ))
+}
+
+/// Scripts wait for Envoy at its admin port, or stop it there.
+fn calls_envoy(workload: &Workload) -> Option<String> {
+    let spec = serde_json::json!(workload.pod.spec).to_string();
+    let is_called = ["localhost:19000", "127.0.0.1:19000"].iter().any(|address| spec.contains(address));
+    is_called.then(|| {
+        "calls Envoy's admin port 19000, which the sidecar lacks: remove the call, since the sidecar starts first and \
+         stops last"
+            .to_owned()
+    })
 }
 
 /// Warns about a workload that seems to rely on consul-k8s' `connectInject.default`.

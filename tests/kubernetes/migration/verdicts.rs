@@ -76,6 +76,8 @@ fn calls_in_the_mesh(setup: &mut Setup<'_>) -> Outcome {
     }
     setup.step([defaults("envoyExtensions", json!([{"name": "builtin/ext-authz"}]))], "unsupported", API)?;
     setup.step([defaults("externalAuth", json!({"localPort": 8080}))], "works", API)?;
+    setup.step([defaults("externalAuth", json!({"service": "api"}))], "warning", API)?;
+    setup.step([defaults("externalAuth", json!({"localPort": 8080}))], "works", API)?;
     let l7 = |action: &str| {
         let source = json!({"name": "web", "permissions": [{"action": action, "http": {"pathPrefix": "/"}}]});
         config("ServiceIntentions", json!({"destination": {"name": "api"}, "sources": [source]}))
@@ -120,9 +122,14 @@ fn calls_of_consul(setup: &mut Setup<'_>) -> Outcome {
         &json!({"gateways": {"terminating": [{"name": "egress", "parameters": {"replicas": 1}}]}}),
     )?;
     setup.step([], "works", host)?;
+    let linked =
+        |service: Value| manifests::config("TerminatingGateway", SYSTEM, "egress", json!({"services": [service]}));
+    setup.step([linked(json!({"name": "host", "caFile": "/absent/ca.crt"}))], "warning", host)?;
+    setup.step([linked(json!({"name": "host"}))], "works", host)?;
     setup.remove("ServiceIntentions/host")?;
     setup.step([], "warning", host)?;
-    setup.remove("TerminatingGateway/egress")
+    setup.remove("TerminatingGateway/egress")?;
+    setup.remove("ServiceDefaults/host")
 }
 
 fn calls_from_outside(setup: &mut Setup<'_>) -> Outcome {

@@ -95,3 +95,34 @@ fn check_applies_the_values_to_the_workloads() {
     assert_eq!(report(&(values("blog") + &workload)).unaffected, 1);
     assert_worst(&format!("{SECURE}{SHOP}"), Refused, "ServiceAccount 'default'");
 }
+
+#[test]
+fn release_is_read_as_its_tool_installs_it() {
+    let object = |kind, spec: &str| {
+        format!("{{apiVersion: a.example.com/v1, kind: {kind}, metadata: {{name: a}}, spec: {spec}}}")
+    };
+    let argo = |force: bool| {
+        let parameter = format!("{{name: global.acls.manageSystemACLs, value: 'false', forceString: {force}}}");
+        convert(&object("Application", &format!("{{source: {{chart: consul, helm: {{parameters: [{parameter}]}}}}}}")))
+            .0
+    };
+    assert_eq!((&argo(false)["acl"]["defaultPolicy"], &argo(true)["acl"]), (&json!("allow"), &Value::Null));
+    let flux = |fields: &str| object("HelmRelease", &format!("{{chart: {{spec: {{chart: consul, {fields}}}}}}}"));
+    for (version, agents) in [("0.49.0", json!({ "enabled": true })), ("1.0.0", Value::Null)] {
+        assert_eq!(convert(&flux(&format!("version: {version}"))).0["nodeAgents"], agents);
+    }
+    assert_worst(&flux("valuesFiles: [values.yaml, prod.yaml]"), Refused, "more values are in prod.yaml:");
+    assert_worst("connectInject: {centralConfig: {defaultProtocol: http}}", Warning, "in a ProxyDefaults");
+}
+
+#[test]
+fn restriction_is_converted_or_closes() {
+    let service = "{type: LoadBalancer, additionalSpec: 'loadBalancerSourceRanges: [10.0.0.0/8]'}";
+    let (spec, _) = convert(&format!(
+        "ui: {{service: {service}}}\nmeshGateway: {{enabled: true, service: {service}}}\n\
+         syncCatalog: {{enabled: true, k8sSourceNamespace: shop}}"
+    ));
+    assert_eq!(spec["expose"], json!({ "http": true, "ui": true }));
+    assert_eq!(spec["gateways"]["mesh"]["parameters"]["service"]["loadBalancerSourceRanges"], json!(["10.0.0.0/8"]));
+    assert_eq!(spec["sync"]["toCatalog"]["namespaceSelector"]["matchExpressions"][0]["values"], json!(["shop"]));
+}

@@ -178,3 +178,62 @@ fn pod_is_checked_unless_its_controller_was_read() {
     let names: Vec<_> = listing.objects.iter().map(|it| it["metadata"]["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["web", "db", "rollout-1", "step"]);
 }
+
+#[test]
+fn authorizer_needs_an_intention() {
+    let guarded = resource("ServiceDefaults", "{protocol: http, externalAuth: {service: authz}}");
+    assert_worst(&guarded, Warning, "the authorizer \"authz\"");
+    assert_all_work(&(guarded + &allow("api").replacen("name: api", "name: authz", 2)));
+}
+
+#[test]
+fn terminating_gateway_needs_its_rights_and_files() {
+    let setup = |namespace: &str, service: &str| {
+        datacenter("profile: ConsulK8s, acl: {defaultIntention: allow}, gateways: {terminating: [{name: api}]}")
+            + &resource("TerminatingGateway", &format!("{{services: [{{{service}}}]}}")).replacen(
+                "name: api",
+                &format!("name: api, namespace: {namespace}"),
+                1,
+            )
+    };
+    let with_secret = "name: db, secretRef: {name: ca}, caFile: /consul/userconfig/ca/ca.crt";
+    for service in ["name: '*'", with_secret] {
+        assert_worst(&setup("shop", service), Warning, "adminNamespaces");
+        assert_all_work(&setup("consul", service));
+    }
+    assert_worst(&setup("consul", "name: db, caFile: /consul/userconfig/ca/ca.crt"), Warning, "pods lack /consul");
+    assert_all_work(&setup("consul", "name: db, caFile: /etc/ssl/cert.pem"));
+    let destination =
+        resource("ServiceDefaults", "{protocol: tcp, destination: {addresses: [db.example.com], port: 1}}")
+            .replace("name: api", "name: host, namespace: consul");
+    assert_worst(&(setup("consul", "name: db") + &destination), Warning, "until a TerminatingGateway lists it");
+    assert_all_work(&(setup("consul", "name: host") + &destination));
+}
+
+#[test]
+fn indirect_use_of_the_release_is_named() {
+    let node = with_env(&api(), "{name: HOST_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}");
+    let with = |field: &str| node.replace("name: main,", &format!("name: main, {field},"));
+    let settings = "---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: own}, data: {CONSUL_HOST: '${HOST_IP}'}}";
+    let client = |address: &str| with_env(&api(), &format!("{{name: A, value: '{address}:8500'}}"));
+    let alias = datacenter("profile: ConsulK8s, expose: {aliases: [consul-server], http: true}");
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: a}, \
+                  spec: {egress: [{ports: [{port: 8502}]}]}}";
+    for (setup, message) in [
+        (with("args: ['--spring.cloud.consul.host=$(HOST_IP)']"), "spec.nodeAgents"),
+        (with("envFrom: [{configMapRef: {name: own}}]") + settings, "spec.nodeAgents"),
+        (with("args: ['curl localhost:19000/ready']"), "admin port"),
+        (client("consul-server.old.svc") + &alias, "dial it in that namespace"),
+        (client("consul-server") + &alias, "dial it in that namespace"),
+        (client("mesh-server") + "---\nglobal: {name: mesh, datacenter: dc1}", "the Service mesh-server"),
+        (policy.to_owned(), "port 8300"),
+    ] {
+        assert_worst(&setup, Warning, message);
+    }
+    assert_all_work(&(node + settings));
+    assert!(report(policy).skipped[0].contains("NetworkPolicy"));
+    assert!(report(&meshed("web", &UPSTREAM.replace("api", "prepared_query:near"), "")).skipped[0].contains("queries"));
+    let grant = "{apiVersion: gateway.networking.k8s.io/v1alpha2, kind: ReferenceGrant, metadata: {name: a}, \
+                 spec: {from: [], to: []}}";
+    assert_worst(grant, Refused, "v1beta1");
+}

@@ -20,6 +20,8 @@ pub(in crate::migrate) struct Conversion {
     /// Result, key and message.
     pub notes: Vec<(Outcome, String, String)>,
     pub label_command: Option<String>,
+    /// What replaces `RELEASE-consul` in the names of the release's objects.
+    pub full_name: Option<String>,
     /// `global.enabled`, which `"-"` stands for.
     inherited: bool,
 }
@@ -39,7 +41,8 @@ pub(super) enum Shape {
 impl Conversion {
     pub(super) fn new(rest: Value) -> Self {
         let chart = json!({ "datacenter": { "name": "dc1", "spec": { "profile": "ConsulK8s" } } });
-        let mut conversion = Self { rest, chart, notes: Vec::new(), label_command: None, inherited: true };
+        let full_name = rest["fullnameOverride"].as_str().or(rest["global"]["name"].as_str()).map(str::to_owned);
+        let mut conversion = Self { rest, chart, notes: Vec::new(), label_command: None, full_name, inherited: true };
         conversion.inherited = conversion.flag("global.enabled").unwrap_or(true);
         conversion
     }

@@ -21,6 +21,8 @@ pub(in crate::migrate) struct Layer {
     pub release: Option<String>,
     /// The files, ConfigMaps and Secrets with its other values.
     pub references: Vec<String>,
+    /// Whether it names a version of the chart before 1.0, which has other defaults.
+    pub is_before_1_0: bool,
 }
 
 /// Whether a document among other manifests is known to configure consul-k8s.
@@ -36,22 +38,27 @@ impl Layer {
     /// `None` for a document without values.
     pub(in crate::migrate) fn of(document: &Value) -> Result<Option<Self>, String> {
         if !is_object(document) {
-            return Ok(own_values(document).map(|values| Self { values, release: None, references: Vec::new() }));
+            let file = |values| Self { values, release: None, references: Vec::new(), is_before_1_0: false };
+            return Ok(own_values(document).map(file));
         }
-        let Some(settings) = chart_settings(document) else { return Ok(None) };
+        let Some((settings, version)) = chart_settings(document) else { return Ok(None) };
         let inline = ["valuesObject", "values", "valuesContent"].into_iter().find_map(|key| settings.get(key));
         let mut values = structured(inline.cloned().unwrap_or_default())?;
         for parameter in settings["parameters"].as_array().into_iter().flatten() {
             let name = parameter["name"].as_str().unwrap_or_default();
             *parameter_slot(&mut values, name).ok_or_else(|| format!("invalid parameter {name:?}"))? =
-                parameter["value"].clone();
+                parameter_value(parameter);
         }
         let lists =
             ["valueFiles", "valuesFrom", "fileParameters"].into_iter().filter_map(|key| settings[key].as_array());
-        let references =
-            lists.flatten().filter_map(|it| it.as_str().or(it["name"].as_str())).map(str::to_owned).collect();
+        // Flux lists the chart's own defaults among these.
+        let of_flux = settings["chart"]["spec"]["valuesFiles"].as_array().into_iter().flatten();
+        let files = lists.flatten().chain(of_flux.filter(|it| **it != "values.yaml"));
+        let references = files.filter_map(|it| it.as_str().or(it["name"].as_str())).map(str::to_owned).collect();
+        let is_before_1_0 =
+            version.as_str().is_some_and(|it| it.trim_start_matches(['v', '~', '^', '=']).starts_with("0."));
         let release = Some(document["metadata"]["name"].as_str().unwrap_or_default().to_owned());
-        Ok(Some(Self { values: own_values(&values).unwrap_or_else(|| json!({})), release, references }))
+        Ok(Some(Self { values: own_values(&values).unwrap_or_else(|| json!({})), release, references, is_before_1_0 }))
     }
 }
 
@@ -101,8 +108,8 @@ fn own_values(values: &Value) -> Option<Value> {
     Some(own)
 }
 
-/// The part of a HelmRelease, HelmChart or Application that configures the chart, if that is consul-k8s'.
-fn chart_settings(object: &Value) -> Option<&Value> {
+/// The part of a HelmRelease, HelmChart or Application that configures the chart, if that is consul-k8s', and the chart's version.
+fn chart_settings(object: &Value) -> Option<(&Value, &Value)> {
     let is_chart = |name: &Value| {
         let last = name.as_str().and_then(|it| it.trim_end_matches(".git").rsplit('/').next());
         matches!(last, Some("consul" | "consul-helm" | "consul-k8s"))
@@ -112,15 +119,25 @@ fn chart_settings(object: &Value) -> Option<&Value> {
         "HelmRelease" | "HelmChart" => {
             let names =
                 [&spec["chart"]["spec"]["chart"], &spec["chart"]["name"], &spec["chart"], &spec["chartRef"]["name"]];
-            (names.into_iter().any(is_chart) || is_distinctive(&spec["values"])).then_some(spec)
+            let version = ["/chart/spec/version", "/chart/version"].into_iter().find_map(|path| spec.pointer(path));
+            (names.into_iter().any(is_chart) || is_distinctive(&spec["values"]))
+                .then_some((spec, version.unwrap_or(&spec["version"])))
         }
         "Application" => {
             let mut sources = spec["sources"].as_array().into_iter().flatten().chain([&spec["source"]]);
             let is_local = |it: &Value| is_chart(&it["path"]) && it["helm"].is_object();
-            sources.find(|it| is_chart(&it["chart"]) || is_chart(&it["repoURL"]) || is_local(it)).map(|it| &it["helm"])
+            let source = sources.find(|it| is_chart(&it["chart"]) || is_chart(&it["repoURL"]) || is_local(it))?;
+            // The revision of a local chart is that of the user's repository.
+            Some((&source["helm"], if is_local(source) { &Value::Null } else { &source["targetRevision"] }))
         }
         _ => None,
     }
+}
+
+/// Argo CD passes a parameter to `helm --set`, which reads booleans, unless it has `forceString`.
+fn parameter_value(parameter: &Value) -> Value {
+    let flag = parameter["value"].as_str().and_then(|it| it.to_ascii_lowercase().parse::<bool>().ok());
+    flag.filter(|_| parameter["forceString"] != true).map_or_else(|| parameter["value"].clone(), Value::Bool)
 }
 
 /// The value that a name of `helm --set` stands for.

@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 
 use super::NAMESPACE;
 use super::conversion::Conversion;
-use super::conversion::Shape::{Number, Strings, Text};
+use super::conversion::Shape::{Number, Strings, Text, Yaml};
 use super::extract::{child, merge};
-use super::servers::POD_FIELDS;
+use super::servers::{POD_FIELDS, SOURCE_RANGES};
 use crate::migrate::Outcome::{Refused, Unsupported, Warning};
 
 /// The port of the mesh gateway's Service.
@@ -115,6 +115,16 @@ fn parameters(values: &mut Conversion, section: &str, type_key: &str, default_ty
         if let Some(value) = values.read(&format!("{section}.{key}"), shape) {
             *field.split('.').fold(&mut parameters, child) = value;
         }
+    }
+    let key = format!("{section}.service.additionalSpec");
+    if values.peek(&key).to_string().contains(SOURCE_RANGES) {
+        let mut extra = values.read(&key, Yaml).unwrap_or_default();
+        match extra.get_mut(SOURCE_RANGES).map(Value::take).filter(Value::is_array) {
+            Some(ranges) => parameters["service"][SOURCE_RANGES] = ranges,
+            None => values.note(Refused, &key, format!("expected a list as {SOURCE_RANGES}")),
+        }
+        // Put back, so that its other fields get a finding.
+        *key.split('.').fold(&mut values.rest, child) = extra;
     }
     parameters
 }

@@ -63,6 +63,10 @@ fn injection(values: &mut Conversion) {
 }
 
 fn sync(values: &mut Conversion) {
+    // This older key overrides the list.
+    if let Some(namespace) = values.take("syncCatalog.k8sSourceNamespace") {
+        values.rest["syncCatalog"]["k8sAllowNamespaces"] = json!([namespace]);
+    }
     if let Some(selector) =
         selector(values, "syncCatalog", &SYSTEM).filter(|_| values.flag("syncCatalog.toConsul") != Some(false))
     {

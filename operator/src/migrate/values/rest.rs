@@ -49,8 +49,8 @@ const OBSOLETE: &str = "global.name fullnameOverride nameOverride global.image g
     global.imageConsulDataplane global.gossipEncryption global.tls.enableAutoEncrypt global.tls.verify \
     global.enterpriseLicense global.consulAPITimeout server.image server.bootstrapExpect server.connect \
     server.updatePartition server.disruptionBudget controller webhookCertManager tests connectInject.image \
-    connectInject.replicas connectInject.resources connectInject.disruptionBudget connectInject.centralConfig \
-    meshGateway.service.enabled";
+    connectInject.replicas connectInject.resources connectInject.disruptionBudget \
+    connectInject.centralConfig.enabled meshGateway.service.enabled";
 /// Advice by the end of a key.
 const ADVICE: &[(&str, &str)] = &[
     (".affinity", "may name the old pods' labels: copy what you need to podTemplate"),
@@ -63,6 +63,8 @@ const ADVICE: &[(&str, &str)] = &[
         ".aclBindingRuleSelector",
         "every ServiceAccount of a member namespace may log in: restrict that with spec.inject.bindings",
     ),
+    (".centralConfig.defaultProtocol", "set config.protocol in a ProxyDefaults"),
+    (".centralConfig.proxyDefaults", "set it as the config of a ProxyDefaults"),
     (".defaultEnableMerging", "annotate the pods with enable-metrics-merging"),
     ("dns.clusterIP", "set spec.dns.clusterIP once consul-k8s' Service has released the address"),
     ("CRDs", "install the CRDs of Gateway API yourself, or keep those of the release"),

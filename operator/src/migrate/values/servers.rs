@@ -17,6 +17,8 @@ pub(super) const POD_FIELDS: [(&str, &str, Shape); 6] = [
     ("annotations", "podTemplate.metadata.annotations", Strings),
     ("extraLabels", "podTemplate.metadata.labels", Strings),
 ];
+/// The field of a Service that restricts its callers.
+pub(super) const SOURCE_RANGES: &str = "loadBalancerSourceRanges";
 /// Configuration with one of these words must not go into a ConfigMap, or into the output.
 const SECRET_WORDS: [&str; 5] = ["token", "secret", "private", "password", "encrypt"];
 /// Leaves room for the suffixes of the datacenter's objects.
@@ -109,6 +111,14 @@ fn expose(values: &mut Conversion) {
     if values.section("ui", None) {
         values.set("spec.expose.ui", true);
         if values.section("ui.service", Some(true)) {
+            const EXTRA: &str = "ui.service.additionalSpec";
+            if values.peek(EXTRA).to_string().contains(SOURCE_RANGES) {
+                values.take(EXTRA);
+                values.take("ui.service.type");
+                let message = "cannot be converted, so the API and the UI stay inside the cluster: expose them by a \
+                               Service or a Gateway of your own";
+                values.note(Warning, EXTRA, message);
+            }
             values.carry(
                 "ui.service",
                 "spec.expose",

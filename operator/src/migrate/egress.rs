@@ -1,0 +1,69 @@
+//! Finds the calls through a terminating gateway that would fail. Pure.
+
+use lictor_crds::policy::Kind;
+use lictor_types::intention::WILDCARD;
+use serde_json::{Value, json};
+
+use super::mesh::Mesh;
+use crate::controllers::policy::resource::Resource;
+use crate::controllers::policy::snapshot::is_admin;
+
+/// The paths at which a gateway has the public CAs.
+const SYSTEM_BUNDLES: [&str; 2] = ["/etc/ssl/cert.pem", "/etc/ssl/certs/ca-certificates.crt"];
+
+/// `body` is the entry of the accepted `resource`.
+pub(super) fn warnings(mesh: &Mesh<'_>, resource: &Resource, body: &Value) -> Vec<String> {
+    match resource.kind {
+        Kind::ServiceDefaults if body["Destination"].is_object() => Vec::from_iter(unlisted(mesh, &resource.target)),
+        Kind::TerminatingGateway => {
+            Vec::from_iter(withheld(mesh, resource, body).or_else(|| missing_file(mesh, resource, body)))
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn services(gateway: &Value) -> impl Iterator<Item = &Value> {
+    gateway["Services"].as_array().into_iter().flatten()
+}
+
+fn names(gateway: &Value) -> impl Iterator<Item = &str> {
+    services(gateway).filter_map(|service| service["Name"].as_str())
+}
+
+fn unlisted(mesh: &Mesh<'_>, destination: &str) -> Option<String> {
+    let is_listed =
+        mesh.bodies(Kind::TerminatingGateway).flat_map(names).any(|it| it.eq_ignore_ascii_case(destination));
+    (!is_listed).then(|| "spec.destination: its calls fail until a TerminatingGateway lists it by name".to_owned())
+}
+
+/// What only an admin namespace may set.
+fn withheld(mesh: &Mesh<'_>, resource: &Resource, body: &Value) -> Option<String> {
+    let namespace = &resource.namespace;
+    let has_pods = resource.desired.as_ref().is_ok_and(|it| it.pods.is_some());
+    let is_foreign =
+        |name: &str| name.contains(WILDCARD) || mesh.observed.claims.get(name).is_some_and(|it| it != namespace);
+    (!is_admin(mesh.datacenter, namespace) && (has_pods || names(body).any(is_foreign))).then(|| {
+        format!(
+            "a wildcard, another namespace's service, deployment and secretRef apply only from an admin namespace: move \
+             it to the datacenter's, or add {namespace} to spec.config.adminNamespaces"
+        )
+    })
+}
+
+fn missing_file(mesh: &Mesh<'_>, resource: &Resource, body: &Value) -> Option<String> {
+    let pods = resource.desired.as_ref().ok()?.pods.as_ref();
+    let is_mounted = |path: &str| {
+        let secret = path.strip_prefix("/consul/userconfig/").and_then(|rest| rest.split('/').next());
+        secret.zip(pods).is_some_and(|(secret, pods)| pods.secrets.contains(secret))
+    };
+    // A volume of the user's may have any file.
+    if json!(mesh.datacenter.spec.gateways.terminating).to_string().contains("volumeMounts") {
+        return None;
+    }
+    let mut paths =
+        services(body).flat_map(|it| ["CAFile", "CertFile", "KeyFile"].map(|key| it[key].as_str())).flatten();
+    let path = paths.find(|path| !path.is_empty() && !SYSTEM_BUNDLES.contains(path) && !is_mounted(path))?;
+    Some(format!(
+        "the gateway's pods lack {path}, so its service's calls fail: name the Secret with that file in secretRef"
+    ))
+}
