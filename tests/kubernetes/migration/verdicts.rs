@@ -76,8 +76,10 @@ fn calls_in_the_mesh(setup: &mut Setup<'_>) -> Outcome {
     }
     setup.step([defaults("envoyExtensions", json!([{"name": "builtin/ext-authz"}]))], "unsupported", API)?;
     setup.step([defaults("externalAuth", json!({"localPort": 8080}))], "works", API)?;
-    setup.step([defaults("externalAuth", json!({"service": "api"}))], "warning", API)?;
-    setup.step([defaults("externalAuth", json!({"localPort": 8080}))], "works", API)?;
+    let authz = meshed(CHECKED, "authz");
+    setup.apply([authz.account(), authz.deployment(1)])?;
+    setup.step([defaults("externalAuth", json!({"service": "authz"}))], "warning", API)?;
+    setup.step([manifests::allow(CHECKED, "authz", &["api"])], "works", API)?;
     let l7 = |action: &str| {
         let source = json!({"name": "web", "permissions": [{"action": action, "http": {"pathPrefix": "/"}}]});
         config("ServiceIntentions", json!({"destination": {"name": "api"}, "sources": [source]}))
