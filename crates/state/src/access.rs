@@ -60,8 +60,16 @@ impl<T> Authorized<T> {
         self.value
     }
 
-    pub(crate) fn rules(&self) -> &Rules {
+    /// The caller's permissions.
+    #[doc(hidden)]
+    pub fn rules(&self) -> &Rules {
         &self.rules
+    }
+
+    /// The task, if a server has initiated it.
+    #[doc(hidden)]
+    pub fn task(&self) -> Option<LeaderTask> {
+        if let Caller::Task(task) = self.rules.caller { Some(task) } else { None }
     }
 }
 

@@ -116,6 +116,11 @@ impl Changes {
         self.everything
     }
 
+    /// The touched KV keys.
+    pub(crate) fn kv_keys(&self) -> impl Iterator<Item = &str> {
+        self.keys.iter().filter(|(table, _)| *table == Table::Kv).map(|(_, key)| &**key)
+    }
+
     /// Each touched key once, in order.
     pub(crate) fn keys(&self) -> impl Iterator<Item = (Table, &str)> {
         let mut keys: Vec<_> = self.keys.iter().map(|(table, key)| (*table, &**key)).collect();

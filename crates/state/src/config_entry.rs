@@ -28,7 +28,7 @@ pub(crate) const DESTINATIONS: &str = "destinations";
 use crate::{chain, re2};
 
 /// The permission needed to read an entry. `None` if every caller may read it.
-fn need_to_read(kind: ConfigKind, name: &str) -> Option<Requirement> {
+pub(crate) fn need_to_read(kind: ConfigKind, name: &str) -> Option<Requirement> {
     use ConfigKind as Kind;
     match kind {
         Kind::ProxyDefaults | Kind::Mesh => None,

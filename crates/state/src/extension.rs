@@ -39,7 +39,7 @@ pub struct ExtendedEnvelope {
     #[n(11)]
     pub wall_time: Timestamp,
     #[n(12)]
-    change: ExtendedChange,
+    pub(crate) change: ExtendedChange,
 }
 
 impl ExtendedEnvelope {

@@ -30,6 +30,7 @@ mod discovery;
 mod extension;
 mod gateways;
 mod health;
+mod history;
 mod import;
 mod indexes;
 mod intention_queries;
@@ -66,6 +67,8 @@ pub use changes::Changes;
 #[doc(hidden)]
 pub use extension::{ExtendedChange, ExtendedEnvelope};
 pub use health::TurnedCritical;
+#[doc(hidden)]
+pub use history::{Author, Recorded, Stamp};
 pub use import::Dates;
 pub use query::Answered;
 pub use route_table::{RowChange, StoredScope};

@@ -4,7 +4,7 @@
 //! Invariants
 //! - Staged data is invisible until the commit, and a commit with missing parts is rejected.
 //! - The index never decreases. The restored state gets an index above both states', and no query returns a lower one.
-//! - The cluster ID, the IDs of removed servers and the outcomes of recent requests are preserved.
+//! - The cluster ID, the IDs of removed servers, the history of changes and the outcomes of recent requests are preserved.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +65,12 @@ impl Store {
         Self { replies: Default::default(), staged: None, ..self.clone() }
     }
 
+    /// The state as a release without the history of changes has it.
+    pub(crate) fn without_history(&self) -> Self {
+        let strip = |it: &Arc<Staged>| Arc::new(Staged { store: it.store.without_history(), ..Staged::clone(it) });
+        Self { history: Default::default(), staged: self.staged.as_ref().map(strip), ..self.clone() }
+    }
+
     pub(crate) fn restore_part(&mut self, commit: &mut Commit, part: &RestorePart) -> Result<Effect, ApiError> {
         if part.sequence == 0 {
             let store = Self::new();
@@ -111,6 +117,7 @@ impl Store {
         next.leader_time = next.leader_time.max(self.leader_time);
         next.replies = std::mem::take(&mut self.replies);
         next.staged = None;
+        next.history = self.history.merged(std::mem::take(&mut next.history), next.leader_time);
         next.cluster.identity = self.cluster.identity.take().or(next.cluster.identity);
         if next.cluster.authority.is_none() {
             next.cluster.authority = self.cluster.authority.take();

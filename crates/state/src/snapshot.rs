@@ -24,6 +24,7 @@ use minicbor::{Decode, Decoder, Encode, Encoder};
 
 use crate::changes::Table;
 use crate::dedup::{Reply, Wording};
+use crate::history::Chunk;
 use crate::restore::Staged;
 use crate::store::Store;
 use crate::tables::Key;
@@ -78,6 +79,10 @@ mod section {
     pub(super) const IMPORTS: u32 = 201;
     pub(super) const PEER_SOURCES: u32 = 202;
     pub(super) const ISSUER: u32 = 210;
+    pub(super) const HISTORY_BEGUN: u32 = 220;
+    pub(super) const POLICY_HISTORY: u32 = 221;
+    pub(super) const KV_HISTORY: u32 = 222;
+    pub(super) const LOGINS: u32 = 223;
     /// How many sections are always written. Sections from 150 on are omitted when empty, which keeps older states
     /// byte-identical.
     pub(super) const COUNT: u64 = 31;
@@ -111,12 +116,13 @@ impl Store {
         bytes
     }
 
-    /// The state hash that servers compare: a checksum of the snapshot without the wording of cached errors, which
-    /// differs between releases. It is computed without buffering the snapshot.
+    /// The state hash that servers compare: a checksum of the snapshot without the wording of cached errors and the
+    /// history of changes, which differ between releases. It is computed without buffering the snapshot.
     pub fn hash(&self) -> u32 {
         let mut sum = Sum(0);
         let mut to = io::BufWriter::with_capacity(HASHED_AT_ONCE, &mut sum);
-        if let Err(error) = self.write_to(&mut to, Wording::Omit).and_then(|()| io::Write::flush(&mut to)) {
+        let state = self.without_history();
+        if let Err(error) = state.write_to(&mut to, Wording::Omit).and_then(|()| io::Write::flush(&mut to)) {
             unreachable!("a checksum takes every write: {error}");
         }
         drop(to);
@@ -166,6 +172,9 @@ impl Store {
         let imported: Vec<_> = self.peerings.all_instances().collect();
         let peer_sources: Vec<_> = self.intentions.rows().filter_map(|it| Some((it.name(), it.peers()?))).collect();
         let issuer = (self.issuer_index().0 > 0).then(|| (self.issuer_index(), self.issuer())).into_iter();
+        let history = &self.history;
+        let [policy_history, kv_history] = [&history.policy, &history.kv].map(|log| Vec::from_iter(log.chunks()));
+        let begun = history.has_begun.then_some(true).into_iter();
         let optional = [
             self.policies.rows().len(),
             self.roles.rows().len(),
@@ -175,6 +184,10 @@ impl Store {
             imported.len(),
             peer_sources.len(),
             issuer.len(),
+            begun.len(),
+            policy_history.len(),
+            kv_history.len(),
+            history.logins.len(),
         ];
         to.map(section::COUNT + optional.iter().filter(|rows| **rows > 0).count() as u64)?;
         to.u32(section::VERSION)?.u32(VERSION)?;
@@ -223,6 +236,10 @@ impl Store {
         some_rows(to, section::IMPORTS, imported.into_iter())?;
         some_rows(to, section::PEER_SOURCES, peer_sources.into_iter())?;
         some_rows(to, section::ISSUER, issuer)?;
+        some_rows(to, section::HISTORY_BEGUN, begun)?;
+        some_rows(to, section::POLICY_HISTORY, policy_history.into_iter())?;
+        some_rows(to, section::KV_HISTORY, kv_history.into_iter())?;
+        some_rows(to, section::LOGINS, history.logins.iter().map(|(id, identity)| (&**id, &**identity)))?;
         Ok(())
     }
 
@@ -302,9 +319,24 @@ impl Store {
                 self.cluster.issuer_index = index;
                 self.cluster.issuer = issuer.map(Into::into);
             })?,
-            _ => from.skip()?,
+            _ => self.read_history(section, from)?,
         }
         Ok(())
+    }
+
+    fn read_history(&mut self, section: u32, from: &mut Decoder<'_>) -> Result<(), SnapshotError> {
+        let history = &mut self.history;
+        match section {
+            section::HISTORY_BEGUN => each(from, |has_begun: bool| history.has_begun = has_begun),
+            section::POLICY_HISTORY => {
+                each(from, |(writer, chunk): (&str, Chunk)| history.policy.restore(writer, chunk))
+            }
+            section::KV_HISTORY => each(from, |(writer, chunk): (&str, Chunk)| history.kv.restore(writer, chunk)),
+            section::LOGINS => each(from, |(id, identity): (&str, &str)| {
+                history.logins.insert(id.into(), identity.into());
+            }),
+            _ => Ok(from.skip()?),
+        }
     }
 }
 
@@ -350,6 +382,10 @@ pub fn section_name(section: u32) -> Option<&'static str> {
         section::IMPORTS => "ImportedService",
         section::PEER_SOURCES => "PeerIntention",
         section::ISSUER => "ConnectCAIssuer",
+        section::HISTORY_BEGUN => "HistoryBegun",
+        section::POLICY_HISTORY => "PolicyHistory",
+        section::KV_HISTORY => "KVHistory",
+        section::LOGINS => "LoginIdentity",
         _ => return None,
     })
 }

@@ -14,6 +14,7 @@ use lictor_types::{ApiError, Command, Envelope, Index, Outcome, Timestamp, Token
 
 use crate::changes::{Changes, Commit};
 use crate::dedup::Replies;
+use crate::history::History;
 use crate::indexes::Indexes;
 use crate::restore::Staged;
 use crate::tables::acl::AclTable;
@@ -56,6 +57,7 @@ pub struct Store {
     pub(crate) config_entries: ConfigEntries,
     pub(crate) virtual_addresses: VirtualAddresses,
     pub(crate) peerings: Peerings,
+    pub(crate) history: History,
     pub(crate) replies: Replies,
     /// The index of the last restore. No query returns a lower one.
     pub(crate) floor: Index,
@@ -107,6 +109,7 @@ impl Store {
             config_entries: ConfigEntries::default(),
             virtual_addresses: VirtualAddresses::default(),
             peerings: Peerings::default(),
+            history: History::default(),
             replies: Replies::default(),
             floor: Index::default(),
             staged: None,
@@ -142,6 +145,7 @@ impl Store {
         self.lock_delays.reap(self.leader_time);
         self.tokens.reap(envelope.wall_time());
         self.reap_staged();
+        self.history.expire(self.leader_time);
         self.index = self.index.next();
         let (now, wall) = (self.leader_time, envelope.wall_time());
         let mut commit = Commit::new(self.index, now, wall);

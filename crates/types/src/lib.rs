@@ -21,6 +21,8 @@ pub mod error;
 pub mod event;
 pub mod features;
 pub mod gateway;
+#[doc(hidden)]
+pub mod history;
 pub mod index;
 pub mod intention;
 pub mod intention_jwt;

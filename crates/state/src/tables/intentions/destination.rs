@@ -90,7 +90,7 @@ impl Destination {
         self.sources.len()
     }
 
-    pub(super) fn source(&self, name: &str) -> Option<&SourceIntention> {
+    pub(crate) fn source(&self, name: &str) -> Option<&SourceIntention> {
         self.sources.get(&lowercase(name)).map(|source| &**source)
     }
 

@@ -2,6 +2,7 @@
 
 mod acl;
 mod config;
+mod history;
 mod issuer;
 mod locks;
 mod peering;

@@ -24,12 +24,13 @@ type Written = (Vec<ByteVec>, Store);
 type Folder = (&'static str, fn() -> Written);
 
 /// All golden folders.
-const FOLDERS: [Folder; 5] = [
+const FOLDERS: [Folder; 6] = [
     ("release-0.1.0", write),
     ("release-0.1.0-access", write_access),
     ("service-release", write_service_release),
     ("peering", super::peering::write),
     ("issuer", super::issuer::write),
+    ("history", super::history::write),
 ];
 
 /// An upper bound on command and section numbers.
@@ -222,7 +223,7 @@ fn logs_of_release_0_1_0_replay_to_their_snapshots() {
         let mut store = Store::new();
         for entry in read_log(folder) {
             match encoding::decode(&entry) {
-                Ok(envelope) => store.apply(&envelope),
+                Ok(envelope) => store.apply_stamped(&envelope, encoding::decode_extra(&entry)),
                 Err(_) => store.apply_extended(&encoding::decode(&entry).unwrap()),
             };
         }
