@@ -187,6 +187,8 @@ impl Core {
                 probe: probe_seen,
                 archives,
                 server_metrics,
+                history_support: Default::default(),
+                audit_log: Default::default(),
                 acknowledged: std::sync::atomic::AtomicU64::new(0),
             });
             rpc.spawn(rpc::serve(Arc::clone(&datacenter), deps.transport, rpc.clone()));

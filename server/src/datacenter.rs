@@ -29,6 +29,7 @@ use lictor_identity::seal::SealKey;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedQuery, ExtendedResponse, InquiryResponse};
 use lictor_rpc::forward::RpcPool;
 use lictor_rpc::limits::offload;
+use lictor_rpc::origin::{self, Received};
 use lictor_rpc::request_ids::RequestIds;
 use lictor_rpc::traffic::{TrafficCall, TrafficResponse};
 use lictor_rpc::write_batcher::{self, WriteBatcher};
@@ -118,6 +119,8 @@ pub struct ServerDatacenter {
     pub(crate) probe: tokio::sync::watch::Receiver<lictor_types::rpc::Probe>,
     pub(crate) archives: crate::archive::Archives,
     pub(crate) server_metrics: crate::metrics::ServerMetrics,
+    pub(crate) history_support: crate::history::Support,
+    pub(crate) audit_log: crate::audit_log::AuditLog,
     /// The highest index acknowledged to this server's own agent, or read through the relay.
     pub(crate) acknowledged: AtomicU64,
 }
@@ -158,6 +161,7 @@ impl ServerDatacenter {
         tasks.spawn(keepalives::run(Arc::clone(self)));
         tasks.spawn(crate::load::monitor(Arc::clone(self)));
         tasks.spawn(reports::run(Arc::clone(self)));
+        tasks.spawn(crate::audit_log::run(Arc::clone(self)));
         let mut pacer = self.published.watches().pace();
         tasks.spawn(async move {
             loop {
@@ -316,8 +320,9 @@ impl ServerDatacenter {
         let begin = Instant::now();
         let of_command = self.server_metrics.sample_of(command.get());
         let ahead = Some(self.now().0 as i64 - leader_time.0 as i64).filter(|ahead| *ahead != 0);
+        let author = self.author_of(&command);
         let envelope = Envelope { request_id, leader_time, command: command.into_inner(), ahead };
-        let encoded = encoding::encode(&envelope);
+        let encoded = author.map_or_else(|| encoding::encode(&envelope), |author| author.stamp(&envelope));
         // A committed entry that cannot be decoded stops every server, at each restart too. A KV write is plain bytes.
         if !matches!(envelope.command, Command::Kv(_))
             && let Err(error) = encoding::decode::<Envelope>(&encoded)
@@ -336,7 +341,9 @@ impl ServerDatacenter {
     pub(crate) async fn propose_extended(&self, change: Authorized<ExtendedChange>) -> Result<bool, ApiError> {
         let begin = Instant::now();
         let leader_time = self.time.now(self.now(), self.consensus.term());
-        let encoded = encoding::encode(&ExtendedEnvelope::new(change.into_inner(), leader_time, self.now()));
+        let author = self.author_of(&change);
+        let envelope = ExtendedEnvelope::new(change.into_inner(), leader_time, self.now());
+        let encoded = author.map_or_else(|| encoding::encode(&envelope), |author| author.stamp(&envelope));
         let bytes = self.consensus.propose(encoded).await.map_err(refuse_proposal)?;
         self.server_metrics.committed(None, begin.elapsed());
         match encoding::decode::<Outcome>(&bytes).map_err(|error| ApiError::failed(error.to_string()))?.effect {
@@ -404,10 +411,15 @@ impl ServerDatacenter {
     /// Applies a batch of relayed writes concurrently and independently. A client's writes are forwarded to the leader
     /// if needed.
     async fn write_each(&self, writes: &[ByteVec], forwarded: bool) -> Vec<Result<Outcome, ApiError>> {
+        let sender = origin::current().agent;
         let each = writes.iter().map(async |bytes| {
-            let relayed: RelayedWrite =
+            let Received::<RelayedWrite> { message: relayed, origin: mut stated, .. } =
                 encoding::decode(bytes).map_err(|error| ApiError::bad_request(error.to_string()))?;
-            self.write_passed_on(&relayed.credential, relayed.write, forwarded).await
+            // Only a server may name another agent.
+            if !forwarded {
+                stated.agent.clone_from(&sender);
+            }
+            origin::scope(stated, self.write_passed_on(&relayed.credential, relayed.write, forwarded)).await
         });
         join_all(each).await
     }
@@ -421,7 +433,9 @@ impl ServerDatacenter {
     ) -> Result<Outcome, ApiError> {
         let WriteRequest { request_id, command } = write;
         if !forwarded {
-            return self.write_with_id(credential, request_id, command).await;
+            let result = self.write_with_id(credential, request_id, command).await;
+            self.log_denied_write(credential, &result);
+            return result;
         }
         self.admission.write(&command, true)?;
         self.write_here(credential, request_id, command).await
@@ -506,6 +520,14 @@ impl ServerDatacenter {
 
     /// Runs an operation here or at the leader, without the relay.
     async fn operate_direct(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
+        let request =
+            if matches!(operation, Operation::Login(_) | Operation::AclLogin(_)) { "login" } else { "operation" };
+        self.operate_with_retries(credential, operation)
+            .await
+            .inspect_err(|error| self.log_denial(credential, request, error))
+    }
+
+    async fn operate_with_retries(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
         if !needs_leader(&operation) {
             return Box::pin(self.operate_here(credential, operation)).await;
         }
@@ -578,7 +600,8 @@ impl ServerDatacenter {
             RequestBody::Relay(writes) => Ok(Response::Relayed(self.write_each(&writes, forwarded).await)),
             RequestBody::Read(ReadRequest { query, freshness, at_least }) => {
                 self.catch_up(at_least.unwrap_or(Index(0))).await?;
-                self.read_here(credential, query, freshness).await.map(Response::Read)
+                let read = self.read_here(credential, query, freshness).await;
+                read.inspect_err(|error| self.log_denial(credential, "read", error)).map(Response::Read)
             }
             RequestBody::Operate(operation) if forwarded => {
                 Box::pin(self.operate_here(credential, operation)).await.map(Response::Report)
@@ -594,7 +617,9 @@ impl Datacenter for ServerDatacenter {
             let write = WriteRequest { request_id: self.new_request_id(), command };
             let copy = self.relay_copy(false, || RequestBody::Write(Box::new(write.clone())));
             let direct = || self.write_with_id(credential, write.request_id, write.command);
-            let outcome = self.or_relay(credential, copy, direct, written).await?;
+            let result = self.or_relay(credential, copy, direct, written).await;
+            self.log_denied_write(credential, &result);
+            let outcome = result?;
             self.acknowledged.fetch_max(outcome.index.0, Ordering::AcqRel);
             Ok(outcome)
         })
@@ -610,7 +635,8 @@ impl Datacenter for ServerDatacenter {
             let body = || RequestBody::Read(ReadRequest { query: query.clone(), freshness, at_least: None });
             let copy = self.relay_copy(freshness.block.is_some(), body);
             let direct = || self.read_own_writes(credential, query, freshness);
-            self.or_relay(credential, copy, direct, wan_relay::read).await
+            let read = self.or_relay(credential, copy, direct, wan_relay::read).await;
+            read.inspect_err(|error| self.log_denial(credential, "read", error))
         })
     }
 

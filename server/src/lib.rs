@@ -14,6 +14,7 @@
 mod acl;
 mod admission;
 pub mod archive;
+mod audit_log;
 pub mod boot;
 pub mod bootstrap;
 mod cert_expiry;
@@ -25,6 +26,7 @@ pub mod datacenter;
 mod events;
 pub mod fsm;
 mod gossip;
+mod history;
 pub mod leader;
 mod load;
 pub mod login;

@@ -18,6 +18,7 @@ use lictor_types::{
 use tokio::time::timeout;
 
 use crate::datacenter::{LEADER_SILENT_AFTER, ServerDatacenter, refuse_read};
+use crate::history::acting_for;
 use crate::leader::{autopilot, ca};
 use crate::raft::Role;
 use crate::raft_address;
@@ -61,9 +62,13 @@ impl ServerDatacenter {
                 crate::login::renew(self, credential, node).await?;
                 Ok(Report::Done)
             }
-            Operation::CreateJoinToken(request) => self.create_join_token(credential, &request).await,
+            Operation::CreateJoinToken(request) => {
+                acting_for(self.caller(credential), self.create_join_token(credential, &request)).await
+            }
             Operation::JoinTokens => self.join_tokens(credential).await.map(Report::JoinTokens),
-            Operation::DeleteJoinToken(id) => self.delete_join_token(credential, &id).await,
+            Operation::DeleteJoinToken(id) => {
+                acting_for(self.caller(credential), self.delete_join_token(credential, &id)).await
+            }
             Operation::ServiceClaims => self.service_claims(credential).await.map(Report::ServiceClaims),
             Operation::ReleaseService(service, owner) => self.release_service(credential, &service, owner).await,
             Operation::JoinServer(server) => self.join_server(&server).await,
@@ -102,9 +107,9 @@ impl ServerDatacenter {
             Operation::GossipKeys(_) => self.gossip_keys().await,
             Operation::RotatedGossipKeys { wan } => self.rotated_gossip_keys(wan),
             Operation::Keyring(arguments) => self.keyring(credential, &arguments).await,
-            Operation::AclBootstrap(secret) => self.bootstrap_acl(&secret).await,
+            Operation::AclBootstrap(secret) => acting_for(self.caller(credential), self.bootstrap_acl(&secret)).await,
             Operation::AclLogin(login) => self.log_in(&login).await,
-            Operation::AclLogout => self.log_out(credential).await,
+            Operation::AclLogout => acting_for(self.caller(credential), self.log_out(credential)).await,
             Operation::Replication => {
                 self.require_leader()?;
                 Ok(Report::Replication(self.replication_status()))

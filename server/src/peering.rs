@@ -123,14 +123,18 @@ impl ServerDatacenter {
         if access == Access::Read && self.published.look(|store| store.peerings().len() == 0) {
             return Ok(());
         }
-        let of_operator = || rules.allows(&Requirement { resource: Resource::Operator, name: String::new(), access });
-        let level = rules.policy_sources().filter_map(crate::acl::rules::peering).max();
-        if level.map_or_else(of_operator, |level| level.grants(access)) {
+        if self.grants_peering(rules, access) {
             return Ok(());
         }
         let token = rules.accessor_id().map_or("anonymous token".into(), |id| format!("token with AccessorID '{id}'"));
         let access = if access == Access::Write { "write" } else { "read" };
         Err(ApiError::permission_denied(format_args!("{token} lacks permission 'peering:{access}'")))
+    }
+
+    pub(crate) fn grants_peering(&self, rules: &Rules, access: Access) -> bool {
+        let of_operator = || rules.allows(&Requirement { resource: Resource::Operator, name: String::new(), access });
+        let level = rules.policy_sources().filter_map(crate::acl::rules::peering).max();
+        level.map_or_else(of_operator, |level| level.grants(access))
     }
 
     /// Leaves the statuses as they are if the leader does not respond.

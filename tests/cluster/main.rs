@@ -4,6 +4,7 @@
 mod address_change;
 mod blocking;
 mod certificates;
+mod changes;
 mod cli;
 mod configuration;
 mod corruption;

@@ -10,6 +10,7 @@
 mod agents;
 mod budget;
 mod ca;
+mod changes;
 mod checks;
 mod clients;
 mod delays;

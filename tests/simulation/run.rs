@@ -407,6 +407,7 @@ pub(crate) async fn check_history(servers: &Servers, history: &History, violatio
     };
     let (mut operations, locks, nodes, seen) = history.take();
     violations.extend(seen);
+    violations.extend(crate::changes::check(servers, &operations).err());
     // Append a final read of every key, which must fit its history.
     let keys: std::collections::BTreeSet<String> = operations.iter().map(|it| it.key.clone()).collect();
     for key in keys.into_iter().filter(|key| !key.starts_with("unique/")) {

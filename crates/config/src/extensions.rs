@@ -33,6 +33,12 @@ pub struct Extensions {
     /// `connect.ca_config` of an outside issuer, for a datacenter that has never had one.
     #[doc(hidden)]
     pub issuer: Option<(CaSettings, Provider)>,
+    /// `enable_change_history`.
+    #[doc(hidden)]
+    pub change_history_enabled: bool,
+    /// `audit_log`.
+    #[doc(hidden)]
+    pub audit_log: Option<String>,
 }
 
 impl Default for Extensions {
@@ -44,6 +50,8 @@ impl Default for Extensions {
             peering_enabled: true,
             peers_through_gateways: false,
             issuer: None,
+            change_history_enabled: true,
+            audit_log: None,
         }
     }
 }
@@ -81,6 +89,8 @@ pub(crate) fn extensions(keys: &Keys<'_>) -> Extensions {
         peering_enabled: keys.flag("peering.enabled").unwrap_or(true),
         peers_through_gateways: keys.flag("peering.through_mesh_gateways").unwrap_or(false),
         issuer: issuer(keys).and_then(Result::ok),
+        change_history_enabled: keys.flag("enable_change_history").unwrap_or(true),
+        audit_log: keys.text("audit_log").filter(|path| !path.is_empty()),
     }
 }
 

@@ -61,7 +61,7 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("acl_enforce_version_8", "only the current ACL rules are supported"),
     quiet("acl_ttl", NOT_CACHED),
     quiet("ae_interval", "the anti-entropy interval scales with the cluster size"),
-    warn("audit", "audit logging is not supported yet"),
+    warn("audit", "set audit_log instead"),
     warn("auto_config", BY_LOGIN).unless("{\"enabled\":false}"),
     warn("auto_encrypt", BY_LOGIN).unless("{\"tls\":false}"),
     quiet("autopilot.disable_upgrade_migration", "this is a Consul Enterprise setting"),

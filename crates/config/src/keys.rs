@@ -91,6 +91,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("advertise_reconnect_timeout", Duration),
     ("advertise_server_address", Text),
     ("alt_domain", Text),
+    ("audit_log", Text),
     ("auto_reload_config", Flag),
     (
         "autopilot",
@@ -145,6 +146,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("disable_keyring_file", Flag),
     ("domain", Text),
     ("enable_agent_tls_for_checks", Flag),
+    ("enable_change_history", Flag),
     ("enable_local_script_checks", Flag),
     ("enable_recent_traffic", Flag),
     ("enable_script_checks", Flag),

@@ -13,15 +13,18 @@ use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use http_body_util::BodyExt;
 use lictor_agent_core::Agent;
+use lictor_agent_core::client_address::ClientAddress;
 use lictor_rpc::limits::fair_queue;
-use lictor_rpc::relay;
+use lictor_rpc::{origin, relay};
 use lictor_types::ApiError;
+use lictor_types::history::{Origin, USER_PARAMETER};
 use tokio::time::Instant;
 use tower::ServiceExt;
 use tower_http::compression::Compression;
 use tower_http::compression::predicate::{NotForContentType, Predicate, SizeAbove};
 
 use crate::error::{HandlerResult, text};
+use crate::params::Params;
 use crate::routes::Routes;
 use crate::server::Answers;
 use crate::{HttpState, guard};
@@ -65,12 +68,13 @@ impl Api {
         let (is_get, is_head) = (request.method() == Method::GET, request.method() == Method::HEAD);
         let encodings: Vec<HeaderValue> = request.headers().get_all(header::ACCEPT_ENCODING).iter().cloned().collect();
         let refused = guard::refused(&self.agent.config.load().http, &request).or(redirect);
+        let origin = origin_of(&request);
         let handling = match refused {
             Some(refused) => Box::pin(ready(refused)),
             None => self.routes.handle(request, &self.state),
         };
         async move {
-            let (mut response, relayed_via) = relay::observe(handling).await;
+            let (mut response, relayed_via) = relay::observe(origin::scope(origin, handling)).await;
             // A write's response is exempt from the memory budget: an error would imply that nothing was written.
             if is_get {
                 response = counted(response).await.unwrap_or_else(IntoResponse::into_response);
@@ -105,6 +109,15 @@ impl Api {
             headers.insert(X_CONSUL_TRANSLATE, HeaderValue::from_static("true"));
         }
     }
+}
+
+fn origin_of(request: &Request) -> Origin {
+    let mut origin = Origin::default();
+    origin.address = request.extensions().get::<ClientAddress>().map(|client| client.0.to_canonical());
+    let query = request.uri().query().filter(|query| query.contains(USER_PARAMETER));
+    // The handler reports an invalid query.
+    origin.user = query.and_then(|query| Some(Params::parse(Some(query)).ok()?.text(USER_PARAMETER)?.to_owned()));
+    origin
 }
 
 /// Matches all responses except small ones and snapshot archives.

@@ -13,6 +13,7 @@ pub(crate) mod authorize;
 pub(crate) mod ca_configuration;
 pub(crate) mod ca_issuer;
 pub(crate) mod catalog;
+pub(crate) mod changes;
 pub(crate) mod config_entries;
 pub(crate) mod connect;
 pub(crate) mod coordinate;

@@ -15,8 +15,8 @@ use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
 use crate::HttpState;
 use crate::endpoints::{
     acl, acl_tokens, agent, agent_checks, agent_health, agent_membership, agent_services, agent_tokens, authorize,
-    ca_configuration, ca_issuer, catalog, config_entries, connect, coordinate, discovery_chain, event, features,
-    gateways, health, intentions_by_id, internal_ui, keyring, kv, leaf, metrics, monitor, oidc, operator,
+    ca_configuration, ca_issuer, catalog, changes, config_entries, connect, coordinate, discovery_chain, event,
+    features, gateways, health, intentions_by_id, internal_ui, keyring, kv, leaf, metrics, monitor, oidc, operator,
     operator_raft, peering, pod_report, prepared_query, proxy_plan, service_claims, session, snapshot, status, traffic,
     txn, ui, usage,
 };
@@ -338,6 +338,7 @@ fn access_control() -> Table {
         ("/v1/acl/oidc/auth-url", endpoint().post(oidc::auth_url)),
         ("/v1/acl/oidc/callback", endpoint().post(oidc::callback)),
         ("/v1/internal/ui/oidc-auth-methods", endpoint().get(oidc::methods)),
+        (lictor_types::history::PATH, endpoint().get(changes::list)),
         ("/v1/acl/replication", endpoint().get(acl::replication)),
         ("/v1/acl/tokens", endpoint().get(acl_tokens::list)),
         ("/v1/acl/token", endpoint().put(acl_tokens::create)),

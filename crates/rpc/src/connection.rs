@@ -24,6 +24,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use lictor_runtime::transport::{ALPN_RPC, Boxed, SharedTransport};
 use lictor_runtime::{PeerIdentity, Stream, Tasks};
 use lictor_types::error::ErrorKind;
+use lictor_types::history::Origin;
 use lictor_types::rpc::{Operation, Request, RequestBody, Response};
 use lictor_types::{ApiError, encoding};
 use minicbor::Decode;
@@ -37,6 +38,7 @@ use crate::extension::{self, ExtendedRequest, ExtendedResponse, Inquiry, Inquiry
 use crate::forward::keepalive_batch::{self, BatchResponse, KeepaliveBatch, MOVE_HEADER};
 use crate::heartbeats::{self, Heartbeats, Notices};
 use crate::limits::fair_queue::Source;
+use crate::origin::{self, Received};
 use crate::relay::{self, RelayRequest, RelayResponse};
 use crate::stream::wire;
 use crate::traffic::{self, TrafficRequest, TrafficResponse};
@@ -229,7 +231,7 @@ impl RpcConnection {
     /// # Errors
     /// No response was received; see [`RpcError`].
     pub async fn call(&self, request: Request, limit: Duration) -> Result<Response, RpcError> {
-        self.exchange(METHOD, encoding::encode(&request), limit).await
+        self.exchange(METHOD, origin::encode(&request), limit).await
     }
 
     /// Like [`Self::call`], for an extended command.
@@ -238,12 +240,12 @@ impl RpcConnection {
         request: ExtendedRequest,
         limit: Duration,
     ) -> Result<ExtendedResponse, RpcError> {
-        self.exchange(extension::METHOD, encoding::encode(&request), limit).await
+        self.exchange(extension::METHOD, encoding::encode(&(origin::current(), request)), limit).await
     }
 
     /// Like [`Self::call`], for an extended query.
     pub(crate) async fn inquire(&self, request: Inquiry, limit: Duration) -> Result<InquiryResponse, RpcError> {
-        self.exchange(extension::QUERY_METHOD, encoding::encode(&request), limit).await
+        self.exchange(extension::QUERY_METHOD, encoding::encode(&(origin::current(), request)), limit).await
     }
 
     /// Like [`Self::call`], for recent traffic.
@@ -450,10 +452,16 @@ async fn respond<H: Handler>(
         return Box::pin(async { unary(request, |batch| handler.keepalives(peer, batch)).await }).await;
     }
     if request.uri().path() == extension::METHOD {
-        return Box::pin(unary(request, |message| handler.execute(peer, message))).await;
+        return Box::pin(unary(request, |(stated, message)| {
+            origin::scope(origin_at(&peer, stated), handler.execute(peer, message))
+        }))
+        .await;
     }
     if request.uri().path() == extension::QUERY_METHOD {
-        return Box::pin(unary(request, |message| handler.inquire(peer, message))).await;
+        return Box::pin(unary(request, |(stated, message)| {
+            origin::scope(origin_at(&peer, stated), handler.inquire(peer, message))
+        }))
+        .await;
     }
     if request.uri().path() == traffic::METHOD {
         let span = call_span(&peer);
@@ -465,7 +473,7 @@ async fn respond<H: Handler>(
     if request.uri().path() != METHOD {
         return Status::unimplemented(format!("unknown method; requests use {METHOD}")).into_http();
     }
-    let request: Request = match receive(request.into_body()).await {
+    let Received::<Request> { message: request, origin: stated } = match receive(request.into_body()).await {
         Ok(request) => request,
         Err(status) => return status.into_http(),
     };
@@ -474,7 +482,8 @@ async fn respond<H: Handler>(
         PeerIdentity::Client { node } if is_keepalive => Some(node.clone()),
         _ => None,
     };
-    let (response, via) = relay::observe(in_span(call_span(&peer), handler.handle(peer, request))).await;
+    let call = origin::scope(origin_at(&peer, stated), in_span(call_span(&peer), handler.handle(peer, request)));
+    let (response, via) = relay::observe(call).await;
     let mut response = grpc_response(ResponseBody::new(response));
     if let Some(via) = via.and_then(|via| via.parse().ok()) {
         response.headers_mut().insert(relay::HEADER, via);
@@ -487,6 +496,14 @@ async fn respond<H: Handler>(
         response.headers_mut().insert(DEFAULT_INTENTION_HEADER, policy);
     }
     response
+}
+
+/// A server passes an origin on. A client agent is what its certificate says.
+fn origin_at(peer: &PeerIdentity, mut stated: Origin) -> Origin {
+    if let PeerIdentity::Client { node } = peer {
+        stated.agent = Some(node.clone());
+    }
+    stated
 }
 
 /// Reads the only message of a call.

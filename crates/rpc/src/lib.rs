@@ -16,6 +16,8 @@ pub mod heartbeats;
 pub mod limits;
 pub mod login;
 #[doc(hidden)]
+pub mod origin;
+#[doc(hidden)]
 pub mod peer_catalog;
 pub mod relay;
 pub mod request_ids;

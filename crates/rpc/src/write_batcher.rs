@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{RELAYED_MAX, RelayedWrite, RequestBody, Response};
-use lictor_types::{ApiError, Outcome, encoding};
+use lictor_types::{ApiError, Outcome};
 use minicbor::bytes::ByteVec;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -61,7 +61,7 @@ impl WriteBatcher {
             return full();
         }
         let (reply, receiver) = oneshot::channel();
-        let write = ByteVec::from(encoding::encode(write));
+        let write = ByteVec::from(crate::origin::encode(write));
         match self.0.try_send(Waiting { write, deadline, reply }) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(_)) => return full(),
@@ -124,7 +124,7 @@ mod tests {
 
     use lictor_types::command::Effect;
     use lictor_types::rpc::WriteRequest;
-    use lictor_types::{Command, Credential, Index};
+    use lictor_types::{Command, Credential, Index, encoding};
     use parking_lot::Mutex;
 
     use super::*;

@@ -256,7 +256,11 @@ pub(super) fn outsider(config: &Config, claims: &Map<String, Value>) -> Outsider
         };
         Some((to.clone(), list))
     });
-    Outsider { values: values.collect(), lists: lists.collect(), ..Outsider::default() }
+    // An address that the provider has not verified may be another person's.
+    let names = ["email", "preferred_username", "sub"].into_iter();
+    let mut names = names.filter(|name| *name != "email" || claims.get("email_verified") != Some(&Value::Bool(false)));
+    let name = format!("{:.200}", names.find_map(|name| claims.get(name)?.as_str()).unwrap_or("a JWT"));
+    Outsider { name, values: values.collect(), lists: lists.collect(), ..Outsider::default() }
 }
 
 /// Resolves a JSON pointer into the claims.

@@ -53,12 +53,13 @@ pub(super) async fn verify(resolver: &Resolver, config: &Opaque, token: &str) ->
     let TokenReview { status } = call_api(resolver, config, Method::POST, path, review.to_string()).await?;
     status.check()?;
     let (namespace, name) = status.user.account()?;
+    let user = format!("system:serviceaccount:{namespace}:{name}");
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{name}");
     let resource: ServiceAccount = call_api(resolver, config, Method::GET, &path, String::new()).await?;
     let name = resource.metadata.annotations.get(SERVICE_NAME).map_or(name, String::as_str);
     let fields = FIELDS.into_iter().zip([namespace, name, &status.user.uid]);
     let account = fields.map(|(field, value)| (field.to_owned(), value.to_owned())).collect();
-    Ok(Outsider { account, ..Outsider::default() })
+    Ok(Outsider { name: user, account, ..Outsider::default() })
 }
 
 /// As in Kubernetes' own client, `host` is a URL, `HOST:PORT` or a host name.

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lictor_filter::{Fields, Filter};
+use lictor_rpc::origin;
+use lictor_state::Author;
 use lictor_state::access::LeaderTask;
 use lictor_types::acl::{AclLogin, AclRow, AclSet, AuthMethod, BindingRule, Link, TemplateVariables, TemplatedPolicy};
 use lictor_types::{ApiError, Command, Report, Token, duration, viewer};
 
 use super::{TOKEN_LIFETIME_MAX, jwt, kubernetes, oidc};
 use crate::datacenter::ServerDatacenter;
+use crate::history::acting_for;
 
 pub(crate) use jwt::KeySets;
 
@@ -21,6 +24,8 @@ const META_BYTES_MAX: usize = 4096;
 /// The verified attributes of an external identity.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Outsider {
+    /// For the history of changes.
+    pub(super) name: String,
     /// `serviceaccount.…`, of Kubernetes.
     pub(super) account: BTreeMap<String, String>,
     /// `value.…`, of a JWT.
@@ -141,7 +146,11 @@ impl ServerDatacenter {
     pub(crate) async fn log_in(&self, login: &AclLogin) -> Result<Report, ApiError> {
         self.require_leader()?;
         if let Some(kubernetes) = self.logins.kubernetes.as_ref().filter(|_| login.auth_method == viewer::AUTH_METHOD) {
-            return self.viewer_token(&kubernetes.review_viewer(&login.bearer_token).await?).await;
+            let namespace = kubernetes.review_viewer(&login.bearer_token).await?;
+            let author = Author::of_login(viewer::AUTH_METHOD, &format!("a viewer of {namespace}"), origin::current());
+            return acting_for(author.clone(), self.viewer_token(&namespace))
+                .await
+                .inspect(|_| self.log_login(&author));
         }
         let method = self.unsealed_method(&login.auth_method)?;
         let verified = tokio::time::timeout(VERIFY_LIMIT, self.verified(&method, &login.bearer_token)).await;
@@ -150,7 +159,7 @@ impl ServerDatacenter {
         })??;
         let mut token = self.token_for(&method, &outsider)?;
         token.description = description(&login.meta)?;
-        self.store_login(&method, token).await
+        self.store_login(&method, &outsider.name, token).await
     }
 
     pub(super) fn unsealed_method(&self, name: &str) -> Result<AuthMethod, ApiError> {
@@ -164,7 +173,7 @@ impl ServerDatacenter {
     }
 
     /// Creates the token of a verified login.
-    pub(super) async fn store_login(&self, method: &AuthMethod, token: Token) -> Result<Report, ApiError> {
+    pub(super) async fn store_login(&self, method: &AuthMethod, user: &str, token: Token) -> Result<Report, ApiError> {
         let accessor_id = token.accessor_id.clone();
         let lifetime = lifetime_of(method).map_err(ApiError::failed)?;
         let mut set =
@@ -175,7 +184,9 @@ impl ServerDatacenter {
         }
         // The token's names are interpolated from external input, so validate them.
         lictor_state::check_acl_row(&set.row)?;
-        self.carry_out(LeaderTask::Login, Command::AclSet(Box::new(set))).await?;
+        let author = Author::of_login(&method.name, user, origin::current());
+        acting_for(author.clone(), self.carry_out(LeaderTask::Login, Command::AclSet(Box::new(set)))).await?;
+        self.log_login(&author);
         self.token_with_secret(&accessor_id)
     }
 

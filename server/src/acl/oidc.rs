@@ -74,14 +74,15 @@ impl ServerDatacenter {
                 let busy = |_| ApiError::new(ErrorKind::TooMany, "too many logins are in progress: try again");
                 let _permit = self.logins.oidc.0.try_acquire().map_err(busy)?;
                 let identity = timeout(STEP_LIMIT, Provider::of(self, &method, &state)?.identify(&code.secret)).await;
-                let (user, outsider) = identity.map_err(late)??;
+                let outsider = identity.map_err(late)??;
+                let user = &outsider.name;
                 let mut token = self.token_for(&method, &outsider)?;
                 token.accessor_id = accessor_id.clone();
                 token.description = format!("{user} via OIDC login");
                 if !state.meta.is_empty() {
                     token.description += &format!(": {}", json!(state.meta));
                 }
-                let Report::Token(token) = self.store_login(&method, token).await? else {
+                let Report::Token(token) = self.store_login(&method, user, token).await? else {
                     return Err(lictor_rpc::datacenter::unexpected_answer());
                 };
                 tracing::info!(method = method.name, user, accessor_id, "a user has logged in");

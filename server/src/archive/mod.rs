@@ -91,7 +91,7 @@ impl ServerDatacenter {
             Operation::SnapshotRead(read) => self.read_save(&read).await.map(Report::SnapshotPiece),
             Operation::RestoreOpen(id) => self.open_restore(id).map(|()| Report::Done),
             Operation::RestoreWrite(write) => self.write_restore(write).await.map(|()| Report::Done),
-            Operation::RestoreFinish(id) => self.finish_restore(id).await,
+            Operation::RestoreFinish(id) => self.finish_restore(id, self.caller(credential)).await,
             _ => Err(ApiError::failed("not a snapshot operation")),
         }
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use lictor_agent_core::agent::LICTOR_VERSION;
 use lictor_runtime::fs::{File, Fs, Open};
-use lictor_state::Store;
 use lictor_state::access::LeaderTask;
+use lictor_state::{Author, Store};
 use lictor_types::archive::{RestoreCommit, RestorePart, RestoreWrite, TransferId};
 use lictor_types::command::Effect;
 use lictor_types::error::ErrorKind;
@@ -112,6 +112,7 @@ impl Read for Spooled {
 /// A fully uploaded archive to restore.
 pub(crate) struct Job {
     id: TransferId,
+    author: Author,
     file: Arc<dyn File>,
     done: watch::Sender<Option<Result<Restored, ApiError>>>,
 }
@@ -185,7 +186,7 @@ impl ServerDatacenter {
         Ok(())
     }
 
-    pub(super) async fn finish_restore(&self, id: TransferId) -> Result<Report, ApiError> {
+    pub(super) async fn finish_restore(&self, id: TransferId, author: Author) -> Result<Report, ApiError> {
         let mut progress = {
             let mut upload = self.archives.upload.lock();
             let upload = upload.as_mut().filter(|upload| upload.id == id).ok_or_else(lost)?;
@@ -194,7 +195,7 @@ impl ServerDatacenter {
                 Some(progress) => progress.clone(),
                 None => {
                     let (done, progress) = watch::channel(None);
-                    let job = Job { id, file: Arc::clone(&upload.spool.file), done };
+                    let job = Job { id, author, file: Arc::clone(&upload.spool.file), done };
                     self.archives.jobs.try_send(job).map_err(|_| too_many("another snapshot is being restored"))?;
                     upload.progress.insert(progress).clone()
                 }
@@ -315,7 +316,7 @@ impl ServerDatacenter {
 /// Runs restore jobs one at a time.
 pub(crate) async fn run(datacenter: Arc<ServerDatacenter>, mut jobs: mpsc::Receiver<Job>) {
     while let Some(job) = jobs.recv().await {
-        let restored = datacenter.restore(&job).await;
+        let restored = crate::history::acting_for(job.author.clone(), datacenter.restore(&job)).await;
         match &restored {
             Ok(Restored { index, notes }) => {
                 tracing::info!(%index, "a snapshot was restored");

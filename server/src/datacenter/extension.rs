@@ -5,6 +5,7 @@ use lictor_types::{ApiError, Credential, Requirement, Resource};
 use tokio::time::Instant;
 
 use super::ServerDatacenter;
+use crate::history::acting_for;
 
 impl ServerDatacenter {
     /// Retries within the hold time, so `command` must be idempotent.
@@ -14,10 +15,11 @@ impl ServerDatacenter {
         command: ExtendedCommand,
     ) -> ExtendedResponse {
         let deadline = Instant::now() + self.settings.hold;
+        let request = if matches!(command, ExtendedCommand::Oidc(_)) { "login" } else { "operation" };
         loop {
             match self.execute_at_leader(credential, command.clone(), deadline).await {
                 Err(error) if error.may_retry() => self.back_off(deadline, error).await?,
-                done => return done,
+                done => return done.inspect_err(|error| self.log_denial(credential, request, error)),
             }
         }
     }
@@ -59,12 +61,16 @@ impl ServerDatacenter {
                 self.require(credential, &[Requirement::read(Resource::Operator, "")])?;
                 Ok(ExtendedOutcome::Features(self.common_features().await))
             }
-            ExtendedCommand::Peering(command) => Box::pin(self.execute_peering(credential, command)).await,
+            ExtendedCommand::Peering(command) => {
+                acting_for(self.caller(credential), self.execute_peering(credential, command)).await
+            }
             ExtendedCommand::ExchangePeeringSecret(id, secret) => {
                 Box::pin(self.exchange_peering_secret(&id, &secret)).await.map(ExtendedOutcome::Secret)
             }
             ExtendedCommand::Issuer(command) => {
-                Box::pin(self.execute_issuer(credential, *command)).await.map(|()| ExtendedOutcome::Done)
+                acting_for(self.caller(credential), self.execute_issuer(credential, *command))
+                    .await
+                    .map(|()| ExtendedOutcome::Done)
             }
             ExtendedCommand::Oidc(command) => Box::pin(self.execute_oidc(command)).await,
             ExtendedCommand::PeeringStreams => Ok(ExtendedOutcome::PeeringStreams(self.peerings.streams())),

@@ -18,6 +18,7 @@ impl ServerDatacenter {
         let peering = self.is_peering_enabled().then_some(lictor_peering::FEATURE);
         peering
             .into_iter()
+            .chain(self.is_history_enabled().then_some(lictor_types::history::FEATURE))
             .chain([namespace_wildcard::FEATURE, issuer::FEATURE, crate::acl::oidc::KIND])
             .map(str::to_owned)
             .collect()
@@ -50,7 +51,7 @@ impl ServerDatacenter {
     }
 
     /// A server that does not respond counts as having none.
-    pub(super) async fn common_features(&self) -> BTreeSet<String> {
+    pub(crate) async fn common_features(&self) -> BTreeSet<String> {
         let members = self.consensus.membership();
         let others = members.voters.iter().chain(&members.learners).filter(|member| member.id != self.consensus.id());
         let request = (Credential::anonymous(), ExtendedCommand::OwnFeatures);

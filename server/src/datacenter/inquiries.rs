@@ -22,6 +22,7 @@ impl ServerDatacenter {
             // For an unused feature, the caller does what it does for a released server, and that is relayed.
             let is_used = self.published.look(|store| match query {
                 ExtendedQuery::Issuer => store.issuer().is_some(),
+                ExtendedQuery::Changes(_) => store.has_history(),
                 _ => store.has_peered(),
             });
             return Err(if is_used { ApiError::no_leader() } else { extension::unsupported() });
@@ -29,7 +30,8 @@ impl ServerDatacenter {
         Box::pin(self.barrier(options.consistency)).await?;
         self.wait_for_setup().await;
         fair_queue::take().await?;
-        let mut read = self.await_result(credential, &query, options).await?;
+        let read = self.await_result(credential, &query, options).await;
+        let mut read = read.inspect_err(|error| self.log_denial(credential, "read", error))?;
         if let ExtendedAnswer::Peerings(statuses) = &mut read.answer {
             fair_queue::give_back();
             Box::pin(self.add_stream_statuses(statuses)).await;
@@ -45,7 +47,8 @@ impl ServerDatacenter {
         query: &ExtendedQuery,
         options: QueryOptions,
     ) -> InquiryResponse {
-        let is_slow = matches!(query, ExtendedQuery::Imported(_, query)
+        let is_slow = matches!(query, ExtendedQuery::Changes(_))
+            || matches!(query, ExtendedQuery::Imported(_, query)
             if matches!(&**query, Query::Selected(it) if lictor_filter::may_be_slow(&it.filter)));
         let evaluate = || Box::pin(offload::run(is_slow, || self.evaluate(credential, query)));
         let Some(block) = options.block.filter(|block| block.after.0 > 0) else { return evaluate().await? };
@@ -113,6 +116,11 @@ impl ServerDatacenter {
             ExtendedQuery::Issuer => {
                 rules.require(&Requirement::read(Resource::Operator, ""))?;
                 Ok(ExtendedRead::new(store.issuer_index(), ExtendedAnswer::Issuer(self.issuer_status(&store)?)))
+            }
+            ExtendedQuery::Changes(query) => {
+                let mut page = store.changes(query, Some(&rules), self.grants_peering(&rules, Access::Read));
+                page.recording &= self.is_history_enabled();
+                Ok(ExtendedRead::new(store.index(), ExtendedAnswer::Changes(page)))
             }
             ExtendedQuery::GatewayRoutes => {
                 crate::peering::require_gateway(&rules)?;

@@ -64,16 +64,17 @@ fn takes_a_moment(command: &Command) -> bool {
 }
 
 impl Fsm {
-    fn apply_once(&self, envelopes: &mut [Entry], round: usize) -> Vec<Vec<u8>> {
+    fn apply_once(&self, envelopes: &mut [Entry], encoded: &[&[u8]], round: usize) -> Vec<Vec<u8>> {
         self.published.change(|store| {
             let mut changes = Changes::default();
             let mut outcomes = Vec::with_capacity(envelopes.len());
             let last = envelopes.len().saturating_sub(1);
             for (at, entry) in envelopes.iter_mut().enumerate() {
+                let stamp = encoding::decode_extra(encoded[at]);
                 let envelope = match entry {
                     Entry::Released(envelope) => envelope,
                     Entry::Extended(envelope) => {
-                        let applied = store.apply_extended(envelope);
+                        let applied = store.apply_extended_stamped(envelope, stamp);
                         changes.merge(applied.changes);
                         outcomes.push(encoding::encode(&applied.outcome));
                         continue;
@@ -82,7 +83,7 @@ impl Fsm {
                 self.faults.spoil(envelope, round);
                 let before = (at > 0 && at == last && Bug::BatchPartlyApplied.is_injected()).then(|| store.clone());
                 let index = store.index();
-                let applied = store.apply(envelope);
+                let applied = store.apply_stamped(envelope, stamp);
                 if matches!(envelope.command, Command::StateCompare) && store.index() != index {
                     self.hasher.look(store);
                 }
@@ -102,18 +103,19 @@ impl Fsm {
 }
 
 impl StateMachine for Fsm {
-    fn apply(&self, envelopes: &[&[u8]]) -> Vec<Vec<u8>> {
+    fn apply(&self, encoded: &[&[u8]]) -> Vec<Vec<u8>> {
         // The leader decoded this command before appending it, so it must come from a newer release. Skipping it would
         // diverge silently, whereas a stopped server can be rebuilt from its peers.
         let read = |bytes: &&[u8]| {
             Entry::decode(bytes)
                 .unwrap_or_else(|error| panic!("a committed command cannot be read by this release: {error}"))
         };
-        let mut envelopes: Vec<Entry> = envelopes.iter().map(read).collect();
+        let mut envelopes: Vec<Entry> = encoded.iter().map(read).collect();
         let is_quick =
             envelopes.iter().all(|entry| matches!(entry, Entry::Released(it) if takes_a_moment(&it.command)));
         let rounds = self.faults.rounds();
-        let mut apply = || (0..rounds).map(|round| self.apply_once(&mut envelopes, round)).last().unwrap_or_default();
+        let mut apply =
+            || (0..rounds).map(|round| self.apply_once(&mut envelopes, encoded, round)).last().unwrap_or_default();
         if is_quick {
             return apply();
         }

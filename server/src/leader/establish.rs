@@ -68,6 +68,8 @@ async fn establish(
 ) -> Result<(), ApiError> {
     datacenter.fresh().await?;
     if datacenter.published.load().cluster().is_none() {
+        // So a new datacenter records its first change.
+        datacenter.check_history_support().await;
         let identity =
             ClusterIdentity { cluster_id: datacenter.rng.uuid(), seal_key_id: datacenter.seal.id().to_owned() };
         datacenter.carry_out(LeaderTask::Initialize, Command::ClusterInitialize(identity)).await?;

@@ -11,6 +11,7 @@
 //! - `sessions`: expires session TTLs.
 //! - `autopilot`: checks server health.
 //! - `crate::replication`: replicates from the primary datacenter.
+//! - `crate::history`: begins the history of changes after an upgrade.
 //! - `crate::peering::links`: runs the stream to each peered cluster.
 //!
 //! The tasks are independent and level-triggered: none waits for another or holds state that a new leader would need.
@@ -94,5 +95,7 @@ fn start_leader_tasks(datacenter: &Arc<ServerDatacenter>, founding: &Arc<Foundin
     leader_tasks.spawn(async move { mass_failure::report(&here).await });
     let here = Arc::clone(datacenter);
     leader_tasks.spawn(async move { replication::run(&here).await });
+    let here = Arc::clone(datacenter);
+    leader_tasks.spawn(async move { crate::history::begin(&here).await });
     leader_tasks.spawn(crate::peering::links::run(Arc::clone(datacenter), leader_tasks.clone()));
 }

@@ -26,10 +26,13 @@ use std::time::Duration;
 
 use lictor_identity::peers::expiry_of;
 use lictor_rpc::login::{self, LOGIN_LIMIT};
+use lictor_rpc::origin;
 use lictor_runtime::{Resolver, Stream};
+use lictor_state::Author;
 use lictor_state::access::{LeaderTask, RESTRICTED_LOGIN};
 use lictor_types::acl::{Link, service_account_role};
 use lictor_types::command::{LoginRenewal, NameRight, NodeLogin};
+use lictor_types::history::Origin;
 use lictor_types::rpc::{Credential, Login, LoginGrant, LoginHello, LoginReply, Operation, Report};
 use lictor_types::{ApiError, Command, NodeName, Requirement, Resource, Timestamp, Token};
 
@@ -72,7 +75,10 @@ pub(crate) async fn serve(datacenter: &ServerDatacenter, address: &str, stream: 
         let request: Login = login::read_frame(stream).await?;
         let node = request.node.clone();
         let operation = Operation::Login(Box::new(request));
-        let reply = match datacenter.operate_anywhere(&Credential::anonymous(), operation).await {
+        let mut source = Origin::default();
+        source.address = address.parse::<std::net::SocketAddr>().ok().map(|it| it.ip());
+        let reply = match origin::scope(source, datacenter.operate_anywhere(&Credential::anonymous(), operation)).await
+        {
             Ok(Report::Granted(grant)) => LoginReply::Granted(*grant),
             Ok(_) => LoginReply::Refused(ApiError::failed("unexpected response to a login")),
             Err(error) => {
@@ -122,7 +128,9 @@ pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Res
     refuse_servers_name(datacenter, request)?;
     // The certificate first: if it cannot be signed, no token is left behind.
     let leaf = datacenter.sign_agent_certificate(namespace, request.node.as_str(), &request.csr).await?;
+    let method = if grant.join_token.is_some() { "a join token" } else { "its pod's token" };
     let token = let_in(datacenter, request, grant, leaf.valid_before).await?;
+    datacenter.log_login(&Author::of_login(method, &format!("the node {}", request.node), origin::current()));
     let store = datacenter.published.load();
     let ca = store.authority().ok_or_else(|| ApiError::failed("the mesh CA does not exist yet"))?;
     Ok(LoginGrant {

@@ -2,6 +2,7 @@
 
 use lictor_peering::mesh::{Callers, GatewayRoutes, PeerService, PeerServiceQuery};
 use lictor_peering::{PeeredIntentions, PeeringStatus};
+use lictor_types::history::{HistoryPage, HistoryQuery};
 use lictor_types::issuer::IssuerStatus;
 use lictor_types::{Answer, ApiError, Credential, Index, Query, QueryOptions};
 use minicbor::{Decode, Encode};
@@ -40,6 +41,9 @@ pub enum ExtendedQuery {
     /// The mesh CA's outside issuer. It does not block.
     #[n(6)]
     Issuer,
+    /// The history of changes. It does not block.
+    #[n(7)]
+    Changes(#[n(0)] Box<HistoryQuery>),
 }
 
 /// The result of an [`ExtendedQuery`].
@@ -68,6 +72,9 @@ pub enum ExtendedAnswer {
     /// Of [`ExtendedQuery::Issuer`].
     #[n(6)]
     Issuer(#[n(0)] Option<Box<IssuerStatus>>),
+    /// Of [`ExtendedQuery::Changes`].
+    #[n(7)]
+    Changes(#[n(0)] HistoryPage),
 }
 
 /// Like [`lictor_types::Read`], with the same fields.

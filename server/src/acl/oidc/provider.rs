@@ -119,7 +119,7 @@ impl<'a> Provider<'a> {
     }
 
     /// Spends `code`, and returns the user's name and attributes.
-    pub(super) async fn identify(&self, code: &str) -> Result<(String, Outsider), ApiError> {
+    pub(super) async fn identify(&self, code: &str) -> Result<Outsider, ApiError> {
         let discovered = self.discover().await?;
         let tokens = self.exchange(&discovered, code).await?;
         let id_token = string(&tokens, "id_token").ok_or_else(|| failed("it returned no ID token"))?;
@@ -141,8 +141,7 @@ impl<'a> Provider<'a> {
             let claims = json!(claims);
             tracing::info!(%claims, "verified the claims of an OIDC login");
         }
-        let user = ["email", "preferred_username", "sub"].iter().find_map(|name| string(&claims, name));
-        Ok((format!("{:.200}", user.unwrap_or_default()), jwt::outsider(&self.jwt, &claims)))
+        Ok(jwt::outsider(&self.jwt, &claims))
     }
 
     async fn discover(&self) -> Result<Arc<Published>, ApiError> {
