@@ -54,6 +54,10 @@ pub(crate) enum Verb {
     Stat(traffic::StatFlags),
     /// Show who called whom, by mTLS or plain text, and how many calls were allowed, audited or denied
     Edges(traffic::EdgesFlags),
+    /// Show who changed intentions, config entries, ACLs, the CA, peerings and KV keys
+    ///
+    /// Without -n, or with the datacenter's own namespace, all changes are shown.
+    Changes(Box<crate::changes::Flags>),
     /// Derive intentions from the observed calls
     #[command(subcommand)]
     Intentions(intentions::Verb),

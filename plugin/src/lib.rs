@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! status, doctor, why, inject, migrate      ─read─> API server ─port-forward─> a server's HTTP API
-//! stat, edges, intentions suggest           ─read─> the same, or a sidecar's for a user with rights in one namespace
+//! stat, edges, changes, intentions suggest  ─read─> the same, or a sidecar's for a user with rights in one namespace
 //! backup, restore, recover, rotate, approve ─write one resource or field─> operator ─status─> progress
 //! ```
 //!
@@ -15,6 +15,8 @@
 mod approve;
 mod arguments;
 mod backup;
+#[doc(hidden)]
+pub mod changes;
 mod checks;
 mod cluster;
 mod connection;
@@ -83,6 +85,7 @@ async fn dispatch(Arguments { kube, verb }: Arguments, note: Note) -> Result<Rep
         Verb::Why(flags) => why::run(&connect().await?, *flags).await,
         Verb::Stat(flags) => traffic::Command::Stat(flags).run(&connect().await?).await,
         Verb::Edges(flags) => traffic::Command::Edges(flags).run(&connect().await?).await,
+        Verb::Changes(flags) => flags.run(&connect().await?).await,
         Verb::Intentions(verb) => intentions::run(&connect().await?, verb).await,
         Verb::Tap(flags) => tap::pods::tap(&connect().await?, *flags).await,
         Verb::Top(flags) => tap::pods::top(&connect().await?, *flags).await,

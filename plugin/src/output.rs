@@ -41,6 +41,10 @@ enum Format {
 }
 
 impl OutputFlags {
+    pub(crate) fn is_text(self) -> bool {
+        matches!(self.output, Format::Text)
+    }
+
     /// Reports `value` in the chosen format.
     pub(crate) fn render(self, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<Report> {
         let value = serde_json::to_value(value).map_err(Error::during("encode the report"))?;

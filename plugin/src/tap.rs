@@ -9,6 +9,8 @@ pub(crate) mod pods;
 mod session;
 mod top;
 
+pub(crate) use line::escape;
+
 use std::io::{self, IsTerminal, Write};
 use std::pin::pin;
 use std::time::Duration;

@@ -11,6 +11,7 @@
 
 mod address;
 mod caller;
+mod cause;
 mod certificate;
 mod chain;
 mod failures;

@@ -1,7 +1,9 @@
 //! The history of changes and the audit log, through a client agent and across kill -9.
 
+use std::process::Command;
+
 use lictor_client::Client;
-use lictor_tests::process::START_LIMIT;
+use lictor_tests::process::{START_LIMIT, lictor};
 use lictor_tests::{TestCluster, eventually};
 use serde_json::{Value, json};
 
@@ -56,6 +58,14 @@ async fn changes_name_their_actor_and_survive_kill_9() {
     assert_eq!(lines(&changes(&root, &[("actor", "ann"), ("since", "1h")]).await.expect("changes")), ["create db ann"]);
     assert!(lines(&changes(&root, &[("until", "2020-01-01T00:00:00Z")]).await.expect("changes")).is_empty());
     assert!(changes(&root, &[("kind", "kvs")]).await.expect_err("an unknown kind").contains("unknown kind"));
+    let flags = format!("changes DB -kind intention -http-addr {}:8500", cluster.client.address);
+    let output =
+        Command::new(lictor()).args(flags.split(' ')).env("CONSUL_HTTP_TOKEN", ROOT).output().expect("the CLI");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        printed.contains("db  by ann (token") && printed.ends_with("Sources[web].Action: added deny\n"),
+        "{output:?}"
+    );
     let logged = eventually("the audit log", START_LIMIT, || async {
         let text = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
         let events: Vec<Value> = text.lines().filter_map(|line| line.parse().ok()).collect();

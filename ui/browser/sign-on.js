@@ -61,7 +61,7 @@ export function signOnTests({ open, put, request }) {
       await click(page, "Continue");
     };
 
-    await context.test("a group gets its role until the logout, and another user nothing", async () => {
+    await context.test("a group gets its role until the logout, its changes name the user, and another user gets nothing", async () => {
       await signOn("bob");
       await page.getByText("no binding rule").waitFor();
       await signOn("ann");
@@ -69,6 +69,11 @@ export function signOnTests({ open, put, request }) {
       const secret = await page.evaluate(() => sessionStorage.getItem("token"));
       const { Roles, ExpirationTime } = await (await self(secret)).json();
       assert.deepEqual([Roles[0].Name, Math.round((Date.parse(ExpirationTime) - Date.now()) / 3600e3)], ["ops", 8]);
+      const denial = { method: "PUT", body: '{"Action": "deny"}', headers: { "X-Consul-Token": secret } };
+      await fetch(`${agent}v1/connect/intentions/exact?source=web&destination=payroll`, denial);
+      await open("services/payroll", secret);
+      const change = page.getByRole("table", { name: "Changes" }).getByRole("row", { name: "ann@example.test via sso" });
+      await change.getByText("Sources[web].Action: none → deny").waitFor();
       await click(page, "ann@example.test via OIDC login");
       await Promise.all([page.waitForResponse(/logout/), click(page, "Log out")]);
       assert.equal((await self(secret)).status, 403);

@@ -3,6 +3,7 @@
 mod acl;
 mod agent;
 mod catalog;
+mod changes;
 mod child;
 mod completion;
 mod config;
@@ -62,6 +63,8 @@ pub(crate) enum Command {
     /// List datacenters, nodes and services in the catalog
     #[command(subcommand)]
     Catalog(catalog::CatalogCommand),
+    /// Show who changed intentions, config entries, ACLs, the CA, peerings and KV keys
+    Changes(Box<changes::ChangesFlags>),
     /// Generate a shell completion script
     Completion(completion::CompletionFlags),
     /// Manage configuration entries
@@ -182,6 +185,7 @@ pub(crate) fn run(command: Command, called_consul: bool) -> Result<Output, Failu
         Command::Acl(command) => run_here(acl::run(*command)),
         Command::Agent(flags) => agent::run(*flags),
         Command::Catalog(command) => run_here(catalog::run(command)),
+        Command::Changes(flags) => run_here(changes::run(*flags)),
         Command::Completion(flags) => completion::completion(&flags),
         Command::Config(command) => run_here(config::run(command)),
         Command::Connect(command) => connect::run(command),

@@ -52,7 +52,7 @@ pub(super) fn duration(micros: u64) -> String {
 }
 
 /// Leaves only printable ASCII. JSON stays valid and keeps its meaning.
-pub(super) fn escape(line: &str) -> String {
+pub(crate) fn escape(line: &str) -> String {
     let mut escaped = String::with_capacity(line.len());
     for unit in line.encode_utf16() {
         match u8::try_from(unit) {

@@ -13,7 +13,7 @@ use super::instances::{Backend, Instance};
 use super::request::Payload;
 use super::route::Call;
 use super::{Step, Trace};
-use crate::checks::Check;
+use crate::checks::{Check, Outcome};
 use crate::intentions::Intention;
 use crate::{Error, Result};
 
@@ -30,7 +30,9 @@ impl Trace<'_> {
         let matches =
             intentions.iter().filter(|it| it.source_name == "*" || it.source_name.eq_ignore_ascii_case(source));
         let pair = |from: &str, to: &str| format!("{} => {}", self.scope.short(from), self.scope.short(to));
-        let (is_allowed, message) = match matches.max_by_key(|it| it.precedence) {
+        let matched = matches.max_by_key(|it| it.precedence);
+        let deciding = matched.map(|it| (it.source_name.as_str(), it.destination_name.as_str()));
+        let (is_allowed, message) = match matched {
             None if is_audited => {
                 let message = format!("no intention matches {}, and {AUDITED}", pair(source, destination));
                 return self.record(Check::warning(STEP, message, SUGGEST));
@@ -42,8 +44,11 @@ impl Trace<'_> {
             Some(intention) => {
                 let name = format!("the intention {}", pair(&intention.source_name, &intention.destination_name));
                 if !intention.permissions().is_empty() {
-                    let check =
+                    let mut check =
                         self.check_permissions(&name, intention.permissions(), call, backend, is_audited).await?;
+                    if check.result == Outcome::Failed {
+                        check.message += &Box::pin(self.last_change(backend, deciding)).await;
+                    }
                     return self.record(check);
                 }
                 let is_allowed = intention.action.as_deref() == Some("allow");
@@ -52,6 +57,7 @@ impl Trace<'_> {
         };
         if !is_allowed {
             let has_entry = intentions.iter().any(|it| it.destination_name.eq_ignore_ascii_case(destination));
+            let message = message + &Box::pin(self.last_change(backend, deciding)).await;
             return Err(self.denied(message, backend, has_entry).await?.into());
         }
         let needs_http = call.extra_port.is_none() && intentions.iter().any(|it| !it.permissions().is_empty());

@@ -354,3 +354,17 @@ async fn denied_call_gets_the_fix_that_fits_who_manages_the_intentions() {
     fixture.api.hold(INTENTIONS, resource(condition("Synced", "False", "Invalid")));
     fixture.assert_step("api", "intention", Outcome::Failed, "demo/callers is not synced: Invalid").await;
 }
+
+#[tokio::test]
+async fn deny_names_the_change_that_caused_it() {
+    let change = |user: &str, source: &str| {
+        let difference = json!({"Field": format!("Sources[{source}].Action"), "Old": "allow", "New": "deny"});
+        json!({"Name": "api", "Actor": {"KubernetesUser": user}, "Differences": [difference]})
+    };
+    let mut fixture = Fixture::explicit();
+    fixture.set("/v1/changes", json!({"Changes": [change("ann", "web"), change("bob", "*"), change("eve", "db")]}));
+    fixture.set(MATCH, json!({"api": [intention("web", "api", 9, "deny")]}));
+    fixture.assert_step("api", "intention", Outcome::Failed, "by ann: Sources[web].Action: allow -> deny").await;
+    fixture.set(MATCH, json!({"api": [intention("*", "api", 8, "deny")]}));
+    fixture.assert_step("api", "intention", Outcome::Failed, "by bob").await;
+}

@@ -9,6 +9,7 @@ import { ServiceCharts } from "../traffic/service-charts";
 import { ServiceTables } from "../traffic/service-tables";
 import type { CatalogInstance, Check, Instance, Intention, Upstream } from "../types";
 import { verdict } from "./intentions";
+import { ServiceChanges } from "./service-changes";
 import { ServiceTabs } from "./service-tabs";
 
 /** Instances that are shown at first, the worst ones before the others. */
@@ -52,6 +53,7 @@ export function ServicePage({ dc, name }: { dc: string; name: string }) {
       <Filtered answer={answer} />
       {!kind && <Callers dc={dc} name={name} />}
       <Upstreams dc={dc} name={name} own={instances.flatMap((instance) => instance.Service.Proxy?.Upstreams ?? [])} stamp={answer?.index} />
+      <ServiceChanges dc={dc} service={name} />
     </>
   );
 }

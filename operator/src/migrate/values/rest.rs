@@ -19,7 +19,7 @@ const FEATURES: &[(&str, Outcome, &str)] = &[
         "there are no admin partitions: give each its own datacenter, and peer them",
     ),
     ("global.cloud", Unsupported, "there is no link to HCP"),
-    ("server.auditLogs", Unsupported, "there is no audit log"),
+    ("server.auditLogs", Warning, "set audit_log in spec.servers.extraConfig; its format is not Consul's"),
     ("syncCatalog.ingress", Unsupported, "Ingresses are not synced"),
     ("server.snapshotAgent", Warning, "create a ConsulBackupSchedule"),
     ("server.exposeService", Warning, "set spec.expose.type for the API, and spec.servers.allowedCIDRs for agents"),

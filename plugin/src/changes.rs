@@ -1,0 +1,149 @@
+//! `changes`: who changed what, and when. `kubectl lictor` and `lictor` share it.
+
+use std::io::Write;
+use std::time::Duration;
+
+use clap::Args;
+use lictor_client::{Client, ClientError};
+use lictor_types::history::{Actor, Change, Difference, HistoryPage, LIMIT_MAX, PATH};
+
+use crate::cluster::Cluster;
+use crate::naming::Scope;
+use crate::output::OutputFlags;
+use crate::tap::escape;
+use crate::{Error, Note, Report, Result, servers, viewer};
+
+/// The interval of `--follow`.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The flags of `changes`.
+#[derive(Args)]
+#[non_exhaustive]
+pub struct Flags {
+    /// Show only the object with this name. A final * matches any suffix.
+    name: Option<String>,
+    /// intention, config, acl, ca, peering, snapshot, kv, mesh-policy, or one kind such as acl-token. Can be repeated.
+    #[arg(long, value_name = "KIND")]
+    kind: Vec<String>,
+    /// A part of the user, identity, accessor ID or agent, or the source address.
+    #[arg(long, value_name = "TEXT")]
+    actor: Option<String>,
+    /// A duration before now, or an RFC 3339 time.
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// A duration before now, or an RFC 3339 time.
+    #[arg(long, value_name = "TIME", conflicts_with = "follow")]
+    until: Option<String>,
+    /// How many of the last changes to show, up to 1000.
+    #[arg(long, value_name = "COUNT", default_value = "100")]
+    limit: String,
+    /// Also print each new change, until interrupted. JSON has one per line.
+    #[arg(short, long)]
+    follow: bool,
+    #[command(flatten)]
+    output: OutputFlags,
+}
+
+impl Flags {
+    /// Runs the command against an agent.
+    ///
+    /// # Errors
+    /// The agent is unreachable, or a flag is invalid.
+    pub async fn run_at(&self, agent: &Client, namespace: Option<&str>, note: Note) -> Result<Report, Error> {
+        self.show(agent, Vec::from_iter(namespace.map(|it| ("namespace", it))), note).await
+    }
+
+    pub(crate) async fn run(&self, cluster: &Cluster) -> Result<Report> {
+        let (datacenter, servers) = viewer::connect(cluster, None).await?;
+        // The name may as well be a key's or a policy's, so both spellings count.
+        let mesh_name = self.name.as_deref().map(|name| Scope::new(&datacenter, cluster.namespace()).parse(name));
+        let namespace =
+            servers.selected_namespace(cluster).filter(|it| servers.is_viewer || *it != datacenter.names.namespace);
+        let query =
+            namespace.map(|it| ("namespace", it)).into_iter().chain(mesh_name.as_deref().map(|it| ("name", it)));
+        self.show(&servers.client, query.collect(), cluster.note).await
+    }
+
+    async fn show(&self, client: &Client, query: Vec<(&str, &str)>, note: Note) -> Result<Report> {
+        let filters = [("name", &self.name), ("actor", &self.actor), ("since", &self.since), ("until", &self.until)];
+        let filters = filters.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)));
+        let query =
+            Vec::from_iter(query.into_iter().chain(filters).chain(self.kind.iter().map(|it| ("kind", it.as_str()))));
+        let mut page = fetch(client, &[&query[..], &[("limit", &self.limit)]].concat()).await?;
+        if !page.recording {
+            note(
+                "Warning: changes are not being recorded: every server must run 0.4.0 or later, with enable_change_history",
+            );
+        }
+        if page.more {
+            note("Earlier changes are left out: raise --limit, or set --until.");
+        }
+        if !self.follow {
+            if page.changes.is_empty() {
+                note("No changes. A token shows only those of the objects that it can read.");
+            }
+            return self.output.render(&page, || Vec::from_iter(page.changes.iter().map(text)).join("\n"));
+        }
+        let limit = LIMIT_MAX.to_string();
+        loop {
+            for change in std::mem::take(&mut page.changes) {
+                let line =
+                    if self.output.is_text() { text(&change) } else { escape(&serde_json::json!(change).to_string()) };
+                // A closed pipe ends it, as with `head`.
+                if writeln!(std::io::stdout(), "{line}").is_err() {
+                    return Ok(Report::default());
+                }
+            }
+            if !std::mem::take(&mut page.more) {
+                tokio::time::sleep(FOLLOW_INTERVAL).await;
+            }
+            match fetch(client, &[&query[..], &[("after", &page.next.to_string()), ("limit", &limit)]].concat()).await {
+                // A server of an earlier release returns no position.
+                Ok(next) if next.next >= page.next => page = next,
+                Ok(_) => {}
+                Err(error) => note(&format!("{error}; retrying")),
+            }
+        }
+    }
+}
+
+pub(crate) async fn fetch(client: &Client, query: &[(&str, &str)]) -> Result<HistoryPage> {
+    match client.get_json(PATH, query).await {
+        Ok((page, _)) => Ok(page),
+        Err(ClientError::Status { status: 404, .. }) => {
+            Err(Error::new("this agent does not serve changes: upgrade it to release 0.4.0 or later"))
+        }
+        Err(ClientError::Status { status: 400, body }) => Err(Error::new(body)),
+        Err(error) => Err(servers::failed("read the changes")(error)),
+    }
+}
+
+/// A line for the change, and one for each field. A value cannot forge another line.
+fn text(change: &Change) -> String {
+    let Change { time, action, kind, name, .. } = change;
+    let head = format!("{time}  {action} {kind} {name}  by {}", actor(&change.actor));
+    let fields = change.differences.iter().map(|it| format!("    {}", difference(it)));
+    Vec::from_iter([head].into_iter().chain(fields).map(|line| escape(&line.replace('\n', "\\n")))).join("\n")
+}
+
+pub(crate) fn actor(actor: &Actor) -> String {
+    let token = actor.accessor_id.as_ref().filter(|id| *id != actor.name()).map(|id| format!("token {id}"));
+    let details = [
+        token,
+        actor.source_address.map(|it| format!("from {it}")),
+        actor.agent.as_ref().map(|it| format!("through {it}")),
+    ];
+    match Vec::from_iter(details.into_iter().flatten()).join(", ") {
+        details if details.is_empty() => actor.name().to_owned(),
+        details => format!("{} ({details})", actor.name()),
+    }
+}
+
+pub(crate) fn difference(Difference { field, old, new, .. }: &Difference) -> String {
+    match (old, new) {
+        (Some(old), Some(new)) => format!("{field}: {old} -> {new}"),
+        (None, Some(new)) => format!("{field}: added {new}"),
+        (Some(old), None) => format!("{field}: removed {old}"),
+        (None, None) => field.clone(),
+    }
+}

@@ -1,0 +1,51 @@
+//! Names the change behind a deny.
+
+use lictor_types::history::{Change, kind};
+use lictor_types::intention::WILDCARD;
+use lictor_types::namespace_wildcard::pattern_for;
+
+use super::Trace;
+use super::instances::Backend;
+use crate::changes;
+use crate::tap::escape;
+
+/// The entries or sources that can stand for `service`.
+fn spellings(service: &str) -> Vec<String> {
+    Vec::from_iter([service.to_owned(), WILDCARD.to_owned()].into_iter().chain(pattern_for(service)))
+}
+
+impl Trace<'_> {
+    /// A line on the last change of the intention `deciding`, as source and destination. Without one, on the last that
+    /// could have matched. Empty if the history has none or cannot be read: the deny stands without it.
+    pub(super) async fn last_change(&self, backend: &Backend, deciding: Option<(&str, &str)>) -> String {
+        let covering = |own: &str, named: &str| {
+            // The API shows a namespace's wildcard under the name of each service that it covers.
+            spellings(own)
+                .into_iter()
+                .filter(|it| deciding.is_none() || (it == WILDCARD) == (named == WILDCARD))
+                .collect::<Vec<_>>()
+        };
+        let (source, destination) = deciding.unwrap_or_default();
+        let sources = covering(self.caller.service(), source);
+        let destinations = covering(&backend.service, destination);
+        let mut query = vec![("kind", kind::INTENTIONS), ("dc", backend.datacenter.as_str()), ("limit", "1000")];
+        query.extend(destinations.iter().map(|name| ("name", name.as_str())));
+        let Ok(page) = changes::fetch(&self.servers.client, &query).await else { return String::new() };
+        let is_decisive = |field: &str| {
+            let parts = field.strip_prefix("Sources[").and_then(|rest| rest.split_once("]."));
+            parts.is_some_and(|(source, field)| {
+                sources.iter().any(|it| it.eq_ignore_ascii_case(source))
+                    && (field == "Action" || field.starts_with("Permissions"))
+            })
+        };
+        let line = |change: &Change| {
+            let difference = changes::difference(change.differences.iter().find(|it| is_decisive(&it.field))?);
+            let line = format!("changed at {} by {}: {difference}", change.time, changes::actor(&change.actor));
+            Some(format!("\n{}", escape(&line)))
+        };
+        // The name `shop_*` has also selected the other services of its namespace.
+        let mut own =
+            page.changes.iter().rev().filter(|it| destinations.iter().any(|name| name.eq_ignore_ascii_case(&it.name)));
+        own.find_map(line).unwrap_or_default()
+    }
+}
