@@ -15,17 +15,16 @@ fn spellings(service: &str) -> Vec<String> {
 }
 
 impl Trace<'_> {
-    /// A line on the last change of the intention `deciding`, as source and destination. Without one, on the last that
-    /// could have matched. Empty if the history has none or cannot be read: the deny stands without it.
+    /// A line on the last change of the intention `deciding`, as source and destination, or of one that would override
+    /// it. Empty if the history has none or cannot be read: the deny stands without it.
     pub(super) async fn last_change(&self, backend: &Backend, deciding: Option<(&str, &str)>) -> String {
         let covering = |own: &str, named: &str| {
-            // The API shows a namespace's wildcard under the name of each service that it covers.
-            spellings(own)
-                .into_iter()
-                .filter(|it| deciding.is_none() || (it == WILDCARD) == (named == WILDCARD))
-                .collect::<Vec<_>>()
+            let mut names = spellings(own);
+            // A wildcard decides only if nothing more specific does, and then the removal of that may be the cause.
+            names.retain(|name| name != WILDCARD || named == WILDCARD);
+            names
         };
-        let (source, destination) = deciding.unwrap_or_default();
+        let (source, destination) = deciding.unwrap_or((WILDCARD, WILDCARD));
         let sources = covering(self.caller.service(), source);
         let destinations = covering(&backend.service, destination);
         let mut query = vec![("kind", kind::INTENTIONS), ("dc", backend.datacenter.as_str()), ("limit", "1000")];

@@ -367,4 +367,6 @@ async fn deny_names_the_change_that_caused_it() {
     fixture.assert_step("api", "intention", Outcome::Failed, "by ann: Sources[web].Action: allow -> deny").await;
     fixture.set(MATCH, json!({"api": [intention("*", "api", 8, "deny")]}));
     fixture.assert_step("api", "intention", Outcome::Failed, "by bob").await;
+    fixture.set("/v1/changes", json!({"Changes": [change("bob", "*"), change("ann", "web")]}));
+    fixture.assert_step("api", "intention", Outcome::Failed, "by ann").await;
 }

@@ -64,7 +64,7 @@ impl Author {
     pub fn of_task(task: LeaderTask) -> Self {
         let identity = match task {
             LeaderTask::Initialize => "the servers' configuration",
-            LeaderTask::Replicate => "another datacenter",
+            LeaderTask::Replicate => "the servers' replication or peering",
             _ => "the servers",
         };
         let mut author = Self { writer: Some(identity.to_owned()), ..Self::at(Origin::default()) };
