@@ -110,7 +110,7 @@ async fn recording_begins_when_all_servers_support_it() {
     for at in [leader, leader + 1] {
         reload(at).await.expect("a reload");
     }
-    // The leader looks every two seconds.
+    // Nothing shows that the leader has declined to begin, so this outlasts its interval of two seconds.
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     put(&client, "/v1/kv/early", &[], json!(1)).await.expect("a write");
     reload(leader + 2).await.expect("a reload");

@@ -64,9 +64,10 @@ impl Fields {
             // A nested empty object can have a meaning, as a subset without a filter has.
             Value::Object(fields) if fields.is_empty() && path.contains('.') => value.to_string(),
             Value::Object(fields) => {
-                // A header to match or to add, as a name beside a value.
+                // A header, gRPC metadata or a query parameter, as a name beside a value.
                 let is_name = |key: &str| key.eq_ignore_ascii_case("name") || key.eq_ignore_ascii_case("key");
-                let is_header = path.to_ascii_lowercase().contains("header") || path.contains("QueryParam");
+                let is_header =
+                    ["header", "metadata", "queryparam"].iter().any(|it| path.to_ascii_lowercase().contains(it));
                 let hides = is_header
                     && fields
                         .iter()

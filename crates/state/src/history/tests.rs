@@ -94,9 +94,12 @@ fn secrets_of_an_entry_are_hidden() {
         "Destination": {"RequestHeaders": {"Set": {"Authorization": "hunter2", "x-vault-token": "hunter2"}}},
     });
     driver.apply("ann", entry(ConfigKind::ServiceRouter, &json!({"Name": "web", "Routes": [route]})));
+    let service = json!({"InitialMetadata": [{"Key": "authorization", "Value": "hunter2"}]});
+    let extension = json!({"Name": "builtin/ext-authz", "Arguments": {"Config": {"GrpcService": service}}});
+    driver.apply("ann", entry(ConfigKind::ServiceDefaults, &json!({"Name": "web", "EnvoyExtensions": [extension]})));
     let shown = json!(driver.of("ann")).to_string();
     assert!(!shown.contains("hunter2") && shown.contains("yes"), "{shown}");
-    assert_eq!(shown.matches("(hidden)").count(), 4, "{shown}");
+    assert_eq!(shown.matches("(hidden)").count(), 5, "{shown}");
 }
 
 #[test]
