@@ -24,6 +24,7 @@ use std::sync::Arc;
 use kube::Client;
 use lictor_runtime::{SystemClock, SystemRng};
 
+use crate::k8s::authors::Authors;
 use crate::k8s::cache::Caches;
 use crate::k8s::events::Events;
 use crate::metrics;
@@ -39,8 +40,14 @@ pub(crate) enum ReconcileError {
     Servers(#[from] ServerError),
 }
 
-/// Runs all controllers for one tenure. `caches` and `policy` are the replica's. Never returns.
-pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches: &Caches, policy: policy::Watches) {
+/// Runs all controllers for one tenure. `caches`, `policy` and `authors` are the replica's. Never returns.
+pub(crate) async fn run(
+    client: Client,
+    settings: Arc<OperatorSettings>,
+    caches: &Caches,
+    policy: policy::Watches,
+    authors: Authors,
+) {
     let (caches, events) = (caches.for_tenure(), Events::new(client.clone(), &settings.pod_name));
     let (connector, backups): (Arc<dyn Connector>, _) = (Arc::new(Https), backup::Watches::default());
     let controller = datacenter::controller(&client);
@@ -55,6 +62,7 @@ pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches:
         clock: Arc::new(SystemClock),
         random: Arc::new(SystemRng),
         events: events.clone(),
+        authors: authors.clone(),
         cache: datacenter::ReconcileCache::default(),
         serves_metrics: metrics::is_enabled(),
         backups: backups.clone(),
@@ -68,7 +76,7 @@ pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches:
         () = Box::pin(caches.watch_slices(client.clone())) => {}
         () = Box::pin(datacenter::run(controller, context)) => {}
         () = Box::pin(backup::run(backup_context, backups, &caches)) => {}
-        () = Box::pin(policy::run(client.clone(), connector.clone(), policy.for_tenure(&caches), events.clone(), settings.image.clone())) => {}
+        () = Box::pin(policy::run(client.clone(), connector.clone(), policy.for_tenure(&caches), events.clone(), authors, settings.image.clone())) => {}
         () = Box::pin(catalog_sync::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
         () = Box::pin(address_table::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
         () = Box::pin(gateways::run(client.clone(), connector.clone(), caches.clone(), settings.clone())) => {}
@@ -103,11 +111,13 @@ mod tests {
         let read = |name: &str| ["POD_NAMESPACE", "POD_NAME", "LICTOR_IMAGE"].contains(&name).then(|| "a".to_owned());
         let settings = Arc::new(OperatorSettings::from_environment(read).expect("valid"));
         let policy = policy::Watches::new(&caches);
+        let authors = Authors::new(api.client(), "a", "a");
         for _ in 0..2 {
             api.hold(BINDING, json!({ "metadata": {}, "subjects": [{ "kind": "ServiceAccount", "name": "old" }] }));
             run_for(minutes, std::future::pending::<()>()).await;
             assert_eq!(api.take_writes(), [""; 0]);
-            run_for(minutes, Box::pin(run(api.client(), settings.clone(), &caches, policy.clone()))).await;
+            run_for(minutes, Box::pin(run(api.client(), settings.clone(), &caches, policy.clone(), authors.clone())))
+                .await;
             assert_eq!(api.take_writes(), [format!("PATCH {BINDING}")]);
         }
         for controller in ["token review", "pod events", "sync sweep", "unassigned resources"] {

@@ -124,8 +124,15 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
 
         let caches = cache::Caches::default();
         let policy = policy::Watches::new(&caches);
-        let admitting =
-            webhook::run(client.clone(), settings.clone(), caches.clone(), policy.clone(), shutdown.clone());
+        let authors = k8s::authors::Authors::new(client.clone(), &settings.namespace, &settings.pod_name);
+        let admitting = webhook::run(
+            client.clone(),
+            settings.clone(),
+            caches.clone(),
+            policy.clone(),
+            authors.clone(),
+            shutdown.clone(),
+        );
         // Boxed, because an unoptimised build puts many copies of each nested future on the stack, which overflows.
         let admitting = Box::pin(admitting);
         let admitting = async { admitting.await.map_err(OperatorError::Injector) };
@@ -139,7 +146,8 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
             || {
                 let (client, settings) = (tenure.fence(client.clone()), settings.clone());
                 let (caches, policy) = (caches.clone(), policy.clone());
-                on_own_task(Box::pin(async move { controllers::run(client, settings, &caches, policy).await }))
+                let authors = authors.clone();
+                on_own_task(Box::pin(async move { controllers::run(client, settings, &caches, policy, authors).await }))
             },
         );
         tokio::select! {

@@ -28,7 +28,7 @@ use lictor_types::token::ANONYMOUS_SECRET;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-pub(crate) use self::connection::{Connection, Connector, Credentials, Https, Query, Request, Response, decode};
+pub(crate) use self::connection::{Connection, Connector, Credentials, Https, Query, Request, Response, User, decode};
 pub(crate) use self::error::ServerError;
 pub(crate) use self::pool::{Pool, is_bootstrapped, is_writable};
 use crate::k8s::names::Names;
@@ -58,6 +58,8 @@ pub(crate) struct Servers {
     credentials: Credentials,
     replicas: i32,
     policy: RequestPolicy,
+    /// Whom all writes are for.
+    user: User,
     /// By ordinal.
     connections: Mutex<BTreeMap<i32, Arc<dyn Connection>>>,
     /// The ordinal that the next request goes to first.
@@ -93,10 +95,16 @@ impl Servers {
             credentials,
             replicas: replicas.max(1),
             policy,
+            user: User::default(),
             connections,
             preferred,
             is_token_rejected,
         }
+    }
+
+    /// Names `user` in every write.
+    pub(crate) fn for_user(self, user: User) -> Self {
+        Self { user, ..self }
     }
 
     pub(crate) fn names(&self) -> &Names {
@@ -172,6 +180,7 @@ impl Servers {
 
     fn with(&self, credentials: Credentials) -> Self {
         Self::new(self.connector.clone(), self.names.clone(), credentials, self.replicas, self.policy)
+            .for_user(self.user.clone())
     }
 
     fn pooled(&self, ordinal: i32) -> Result<Arc<dyn Connection>, ServerError> {
@@ -194,6 +203,8 @@ impl Servers {
         request: &Request<'_>,
     ) -> Result<Response, ServerError> {
         let (connection, limit) = (connection?, self.policy.timeout + request.wait);
+        let query = if request.method == Method::GET { request.query.to_vec() } else { self.user.query(request.query) };
+        let request = &Request { query: &query, ..request.clone() };
         Ok(tokio::time::timeout(limit, connection.send(request)).await.map_err(|_| ServerError::TimedOut(limit))??)
     }
 }

@@ -1,6 +1,7 @@
-//! The admission webhooks, served by every replica: the sidecar injector, the validation of policy resources, and
-//! warnings about Services and datacenters.
+//! The admission webhooks, served by every replica: the sidecar injector, the validation of policy resources,
+//! warnings about Services and datacenters, and the record of who changes a resource.
 
+pub(crate) mod authors;
 mod certificate;
 pub(crate) mod injector;
 mod listener;
@@ -16,6 +17,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::controllers::lookup::Lookup;
+use crate::k8s::authors::Authors;
 use crate::k8s::cache::Caches;
 use crate::servers::Https;
 use crate::settings::OperatorSettings;
@@ -33,6 +35,7 @@ pub(crate) async fn run(
     settings: Arc<OperatorSettings>,
     caches: Caches,
     policy: crate::controllers::policy::Watches,
+    authors: Authors,
     shutdown: CancellationToken,
 ) -> Result<(), InjectorError> {
     let (published, credential) = watch::channel(None);
@@ -45,11 +48,12 @@ pub(crate) async fn run(
         lookup,
         caches,
         policy,
+        authors: authors.clone(),
         image: settings.image.clone(),
         has_cni,
         uses_multus,
     };
-    let renewing = certificate::run(client, settings.clone(), Arc::new(SystemClock), published);
+    let renewing = certificate::run(client, settings.clone(), Arc::new(SystemClock), authors, published);
     let serving = listener::serve(settings, webhook, credential, tasks.clone(), shutdown);
     let ended = tokio::select! {
         () = renewing => Ok(()), // Returns only after the webhook server has stopped.

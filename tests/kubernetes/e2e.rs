@@ -260,6 +260,7 @@ fn teams() {
         NODE,
         phase("start", 400, teams::start),
         phase("roles", 60, teams::roles_cover_only_the_kinds_of_a_member),
+        phase("history", 120, teams::history::changes_name_the_user),
         phase("grant", 180, teams::router_leads_to_another_team_only_with_its_grant),
         phase("kv", 180, teams::deleting_the_root_of_kv_fails_no_request),
         phase("machine", 120, teams::machine_is_not_of_the_namespace_that_it_is_named_like),

@@ -74,6 +74,30 @@ webhooks:
         apiVersions: [v1alpha1]
         operations: [CREATE, UPDATE]
         resources: [consulaclpolicies, consulacltokens]
+  # Stores who changes a resource, for the history. The operator sets the path, which is secret.
+  - name: history.lictor.dev
+    admissionReviewVersions: [v1]
+    sideEffects: NoneOnDryRun
+    failurePolicy: Ignore
+    timeoutSeconds: 3
+    clientConfig:
+      service:
+        name: {{ include "lictor.name" . }}-injector
+        namespace: {{ .Release.Namespace }}
+        port: 443
+    rules:
+      - apiGroups: [consul.hashicorp.com]
+        apiVersions: [v1alpha1]
+        operations: [CREATE, UPDATE, DELETE]
+        resources: {{- toYaml (without $configResources "registrations") | nindent 10 }}
+      - apiGroups: [lictor.dev]
+        apiVersions: [v1alpha1]
+        operations: [CREATE, UPDATE, DELETE]
+        resources: [consulaclpolicies, consulacltokens]
+      - apiGroups: [lictor.dev]
+        apiVersions: [v1alpha1]
+        operations: [UPDATE]
+        resources: [consuldatacenters]
   # These two only warn, so a datacenter can be installed together with the operator.
   {{- range $kind := list "datacenter" "service" }}
   - name: {{ $kind }}.lictor.dev

@@ -82,7 +82,7 @@ subjects:
     name: {{ include "lictor.name" . }}-operator
     namespace: {{ .Release.Namespace }}
 ---
-# In the operator's namespace: the leader election Lease and the webhook's certificate.
+# In the operator's namespace: the leader election Lease, the webhook's certificate, and who has changed a resource.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -110,6 +110,9 @@ rules:
     resources: [secrets]
     resourceNames: [lictor-injector-tls]
     verbs: [get, update, patch, delete]
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [get, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -59,11 +59,12 @@ use self::observation::Observation;
 use self::status::Outcome;
 use crate::controllers::token_review;
 use crate::k8s::assignment;
+use crate::k8s::authors::{Authors, Change};
 use crate::k8s::cache::{Cache, CachedNamespace};
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
 use crate::k8s::names::{MANAGED_SELECTOR, Names};
-use crate::servers::{Connector, RequestPolicy, ServerError, Servers};
+use crate::servers::{Connector, RequestPolicy, ServerError, Servers, User};
 use crate::settings::OperatorSettings;
 use crate::supervisor::Reconciles;
 
@@ -94,6 +95,8 @@ pub(crate) struct Context {
     pub random: Arc<dyn Rng>,
     /// Publishes Events.
     pub events: Events,
+    /// Who has changed a resource.
+    pub authors: Authors,
     /// Results of earlier reconciles.
     pub cache: ReconcileCache,
     /// Whether the operator has a metrics listener.
@@ -265,8 +268,13 @@ async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> 
     let names = Names::new(datacenter);
     let observed = fetch::fetch(&context.client, datacenter).await?;
     let size = scale::size(datacenter, &observed);
+    let user = if is_edited(datacenter) {
+        User(context.authors.user_of(&Change::of_datacenter(datacenter), None).await)
+    } else {
+        User::default()
+    };
     let servers = keys::credentials(&observed.keys).map(|credentials| {
-        Servers::new(context.connector.clone(), names.clone(), credentials, size, RequestPolicy::DEFAULT)
+        Servers::new(context.connector.clone(), names.clone(), credentials, size, RequestPolicy::DEFAULT).for_user(user)
     });
     let observation = match &servers {
         Some(servers) if observed.replicas() > 0 => observation::observe(servers, size).await,
@@ -277,11 +285,16 @@ async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> 
     Ok(Pass { context, datacenter, names, now: context.clock.now(), observed, size, servers, observation, state })
 }
 
+/// Whether no reconcile has seen this spec yet.
+fn is_edited(datacenter: &ConsulDatacenter) -> bool {
+    datacenter.status.as_ref().and_then(|status| status.observed_generation) != datacenter.metadata.generation
+}
+
 async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action, Error> {
     let pass = observe(datacenter, context).await?;
     let checked = validate::validate(datacenter, &pass.observed, &pass.state)
         .and_then(|()| build::check(datacenter, &context.settings));
-    if datacenter.status.as_ref().and_then(|status| status.observed_generation) != datacenter.metadata.generation {
+    if is_edited(datacenter) {
         for warning in checked.iter().flatten() {
             pass.warning("ConfigIgnored", &format!("spec.servers.extraConfig: {warning}")).await;
         }

@@ -16,6 +16,7 @@
 //! - No resource gets a finalizer.
 
 mod acl;
+pub(crate) mod attribution;
 mod audit;
 pub(crate) mod authorize;
 mod budget;
@@ -57,11 +58,13 @@ use futures_util::future::join_all;
 use kube::Client;
 use lictor_runtime::{Backoff, SystemClock, error_chain};
 
+use self::attribution::Attribution;
 use self::pass::{Job, Pass, Progress};
 use self::resource::{Problem, Reason};
 use self::status::{Outcome, Reporter};
 pub(crate) use self::watches::Watches;
 use super::gateways::classic::ClassicGateways;
+use crate::k8s::authors::Authors;
 use crate::k8s::events::Events;
 use crate::servers::{Connector, Pool, RequestPolicy, is_bootstrapped};
 use crate::supervisor::{Reconciles, Watched, per_state};
@@ -77,10 +80,11 @@ pub(super) async fn run(
     connector: Arc<dyn Connector>,
     watches: Watches,
     events: Events,
+    authors: Authors,
     image: String,
 ) {
     watches.synced().await;
-    let reporter = Reporter { client, events, clock: Arc::new(SystemClock) };
+    let reporter = Reporter { client, events, attribution: Attribution::new(authors), clock: Arc::new(SystemClock) };
     tokio::join!(
         per_state(&watches.datacenters, &watches.tenure.restores, |watched| run_jobs(
             watched, &connector, &watches, &reporter, &image

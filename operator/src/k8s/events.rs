@@ -51,30 +51,12 @@ impl Events {
     }
 
     async fn publish(&self, type_: &str, regarding: &ObjectReference, reason: &str, note: &str) {
-        let end = (0..=note.len().min(NOTE_BYTES_MAX)).rev().find(|end| note.is_char_boundary(*end));
-        let note = &note[..end.unwrap_or_default()];
         let ObjectReference { kind, namespace, name, uid, .. } = regarding;
-        let key = format!("{kind:?} {namespace:?} {name:?} {uid:?} {reason} {note}");
+        let key = format!("{kind:?} {namespace:?} {name:?} {uid:?} {reason} {}", truncated(note));
         if !self.remember(&key) {
             return;
         }
-        let now = Timestamp::now();
-        let prefix: String = name.as_deref().unwrap_or("lictor").chars().take(200).collect();
-        let event = Event {
-            metadata: ObjectMeta {
-                name: Some(format!("{}.{:x}", prefix.trim_end_matches(['-', '.']), now.as_nanosecond())),
-                ..ObjectMeta::default()
-            },
-            type_: Some(type_.to_owned()),
-            action: Some("Reconcile".to_owned()),
-            reason: Some(reason.to_owned()),
-            note: Some(note.to_owned()),
-            regarding: Some(regarding.clone()),
-            event_time: Some(MicroTime(now)),
-            reporting_controller: Some(CONTROLLER.to_owned()),
-            reporting_instance: Some(self.instance.clone()),
-            ..Event::default()
-        };
+        let event = event(type_, regarding, reason, note, &self.instance);
         // Events of cluster-scoped objects live in `default`.
         let events = Api::<Event>::namespaced(self.client.clone(), namespace.as_deref().unwrap_or("default"));
         let error = match tokio::time::timeout(WRITE_TIMEOUT, events.create(&PostParams::default(), &event)).await {
@@ -100,4 +82,30 @@ impl Events {
         recent.insert(key.to_owned(), Instant::now());
         true
     }
+}
+
+/// An Event of the operator's pod `instance`, with a unique name.
+pub(super) fn event(type_: &str, regarding: &ObjectReference, reason: &str, note: &str, instance: &str) -> Event {
+    let now = Timestamp::now();
+    let prefix: String = regarding.name.as_deref().unwrap_or("lictor").chars().take(200).collect();
+    Event {
+        metadata: ObjectMeta {
+            name: Some(format!("{}.{:x}", prefix.trim_end_matches(['-', '.']), now.as_nanosecond())),
+            ..ObjectMeta::default()
+        },
+        type_: Some(type_.to_owned()),
+        action: Some("Reconcile".to_owned()),
+        reason: Some(reason.to_owned()),
+        note: Some(truncated(note).to_owned()),
+        regarding: Some(regarding.clone()),
+        event_time: Some(MicroTime(now)),
+        reporting_controller: Some(CONTROLLER.to_owned()),
+        reporting_instance: Some(instance.to_owned()),
+        ..Event::default()
+    }
+}
+
+fn truncated(note: &str) -> &str {
+    let end = (0..=note.len().min(NOTE_BYTES_MAX)).rev().find(|end| note.is_char_boundary(*end));
+    &note[..end.unwrap_or_default()]
 }

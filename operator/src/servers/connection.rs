@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http::Method;
 use lictor_client::{Client, ClientError, ClientSettings};
 use lictor_runtime::transport::Boxed;
+use lictor_types::history::USER_PARAMETER;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -25,7 +26,12 @@ pub(crate) struct Credentials {
     pub token: String,
 }
 
+/// The Kubernetes user for whom the operator writes, if any. The servers record it in their history.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct User(pub Option<String>);
+
 /// One request to the HTTP API.
+#[derive(Clone)]
 pub(crate) struct Request<'a> {
     pub method: Method,
     pub path: &'a str,
@@ -62,6 +68,13 @@ pub(crate) trait Connection: Send + Sync {
 
 /// Connects to real servers.
 pub(crate) struct Https;
+
+impl User {
+    /// `query` with the parameter that names the user.
+    pub(crate) fn query<'a>(&'a self, query: Query<'a>) -> Vec<(&'a str, &'a str)> {
+        query.iter().copied().chain(self.0.as_deref().map(|user| (USER_PARAMETER, user))).collect()
+    }
+}
 
 impl<'a> Request<'a> {
     /// A request without a body.

@@ -1,7 +1,7 @@
 //! The webhook's TLS certificate. Replicas share it through one Secret, and any replica may create or renew it.
 //!
 //! Writes use optimistic concurrency: if two replicas renew at once, one wins and the other reads the result.
-//! The operator alone owns the webhook configuration's `caBundle`; the chart does not set it.
+//! The operator alone owns the webhook configuration's `caBundle` and the secret path; the chart sets neither.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,9 +19,10 @@ use lictor_runtime::Clock;
 use rustls::ServerConfig;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
+use crate::k8s::authors::Authors;
 use crate::k8s::names::{CERTIFICATE_SECRET, FIELD_MANAGER, RENEW_AFTER};
 use crate::metrics::METRICS;
 use crate::settings::OperatorSettings;
@@ -55,12 +56,19 @@ pub(super) async fn run(
     client: Client,
     settings: Arc<OperatorSettings>,
     clock: Arc<dyn Clock>,
+    authors: Authors,
     published: watch::Sender<Credential>,
 ) {
     let mut serving: Option<BTreeMap<String, ByteString>> = None;
     loop {
         match look(&client, &settings, clock.now()).await {
-            Ok(data) => take_over(&client, &settings, data, &mut serving, &published).await,
+            Ok(secret) => {
+                // The UID is random, as private as the key, and the same after a renewal.
+                secret.metadata.uid.iter().for_each(|uid| authors.set_secret(uid));
+                let path = authors.webhook_path();
+                let data = secret.data.unwrap_or_default();
+                take_over(&client, &settings, data, path.as_deref(), &mut serving, &published).await;
+            }
             Err(error) => warn("failed to reconcile the webhook certificate", &error),
         }
         let delay = if serving.is_some() { CHECK_INTERVAL } else { RETRY_INTERVAL };
@@ -76,10 +84,11 @@ async fn take_over(
     client: &Client,
     settings: &OperatorSettings,
     data: BTreeMap<String, ByteString>,
+    secret_path: Option<&str>,
     serving: &mut Option<BTreeMap<String, ByteString>>,
     published: &watch::Sender<Credential>,
 ) {
-    if let Err(error) = trust(client, settings, &data).await {
+    if let Err(error) = trust(client, settings, &data, secret_path).await {
         warn("failed to update the webhook caBundle", &error);
         // Keep serving the previous certificate, which is still trusted. If there is none, serve this one anyway, so
         // that the API server reports the TLS error.
@@ -107,11 +116,7 @@ fn warn(what: &str, error: &CertificateError) {
 }
 
 /// Reads the Secret, creating or renewing it if necessary.
-async fn look(
-    client: &Client,
-    settings: &OperatorSettings,
-    now: SystemTime,
-) -> Result<BTreeMap<String, ByteString>, CertificateError> {
+async fn look(client: &Client, settings: &OperatorSettings, now: SystemTime) -> Result<Secret, CertificateError> {
     let secrets = Api::<Secret>::namespaced(client.clone(), &settings.namespace);
     let params = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
     let written = match secrets.get_opt(CERTIFICATE_SECRET).await? {
@@ -125,15 +130,13 @@ async fn look(
         }
         None => secrets.create(&params, &make(settings, None, now)?).await,
     };
-    let secret = match written {
-        Ok(secret) => secret,
+    match written {
         // Another replica won the race; use its certificate.
         Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {
-            secrets.get(CERTIFICATE_SECRET).await?
+            Ok(secrets.get(CERTIFICATE_SECRET).await?)
         }
-        Err(error) => return Err(error.into()),
-    };
-    Ok(secret.data.unwrap_or_default())
+        written => Ok(written?),
+    }
 }
 
 fn is_due(secret: &Secret, now: SystemTime) -> bool {
@@ -183,21 +186,22 @@ fn make(
     })
 }
 
-/// Updates the `caBundle` if it differs.
+/// Updates the `caBundle` and the secret path if they differ.
 async fn trust(
     client: &Client,
     settings: &OperatorSettings,
     data: &BTreeMap<String, ByteString>,
+    secret_path: Option<&str>,
 ) -> Result<(), CertificateError> {
     let bundle = data.get("bundle.crt").ok_or(CertificateError::Unusable)?;
     let name = &settings.webhook_configuration;
     // The validating webhook is optional, so its failure must not hold back the injector's certificate.
     if let Err(error) =
-        set_bundle(client, ApiResource::erase::<ValidatingWebhookConfiguration>(&()), name, bundle).await
+        set_bundle(client, ApiResource::erase::<ValidatingWebhookConfiguration>(&()), name, bundle, secret_path).await
     {
         warn("failed to update the caBundle of the validating webhook", &error);
     }
-    set_bundle(client, ApiResource::erase::<MutatingWebhookConfiguration>(&()), name, bundle).await
+    set_bundle(client, ApiResource::erase::<MutatingWebhookConfiguration>(&()), name, bundle, None).await
 }
 
 async fn set_bundle(
@@ -205,16 +209,28 @@ async fn set_bundle(
     kind: ApiResource,
     name: &str,
     bundle: &ByteString,
+    secret_path: Option<&str>,
 ) -> Result<(), CertificateError> {
     let configurations = Api::<DynamicObject>::all_with(client.clone(), &kind);
     let stored = configurations.get(name).await?;
     let (webhooks, bundle) = (stored.data["webhooks"].as_array().into_iter().flatten(), json!(bundle));
-    if webhooks.clone().all(|webhook| webhook["clientConfig"]["caBundle"] == bundle) {
+    let path_of = |webhook: &Value| secret_path.filter(|_| webhook["name"] == super::authors::NAME);
+    let is_current = |webhook: &Value| {
+        let config = &webhook["clientConfig"];
+        config["caBundle"] == bundle && path_of(webhook).is_none_or(|path| config["service"]["path"] == path)
+    };
+    if webhooks.clone().all(is_current) {
         return Ok(());
     }
-    // Apply only the list key and our field, so that the chart keeps ownership of the rest.
-    let webhooks: Vec<_> =
-        webhooks.map(|webhook| json!({ "name": webhook["name"], "clientConfig": { "caBundle": bundle } })).collect();
+    // Apply only the list key and our fields, so that the chart keeps ownership of the rest.
+    let own_fields = |webhook: &Value| {
+        let mut fields = json!({ "name": webhook["name"], "clientConfig": { "caBundle": bundle } });
+        if let Some(path) = path_of(webhook) {
+            fields["clientConfig"]["service"]["path"] = path.into();
+        }
+        fields
+    };
+    let webhooks: Vec<_> = webhooks.map(own_fields).collect();
     let patch = json!({ "apiVersion": kind.api_version, "kind": kind.kind, "metadata": { "name": name }, "webhooks": webhooks });
     let params = PatchParams::apply(FIELD_MANAGER).force();
     configurations.patch(name, &params, &Patch::Apply(&patch)).await?;
@@ -282,11 +298,11 @@ mod tests {
         let (first, second) = (secret(), secret());
         let (published, credential) = watch::channel(None);
         let mut serving = None;
-        take_over(&unwilling.client(), &settings(), first.clone(), &mut serving, &published).await;
+        take_over(&unwilling.client(), &settings(), first.clone(), None, &mut serving, &published).await;
         assert!(credential.borrow().is_some() && serving == Some(first.clone()), "the first is better than none");
-        take_over(&unwilling.client(), &settings(), second.clone(), &mut serving, &published).await;
+        take_over(&unwilling.client(), &settings(), second.clone(), None, &mut serving, &published).await;
         assert!(serving == Some(first), "the one before is trusted still");
-        take_over(&willing.client(), &settings(), second.clone(), &mut serving, &published).await;
+        take_over(&willing.client(), &settings(), second.clone(), None, &mut serving, &published).await;
         assert!(serving == Some(second));
     }
 

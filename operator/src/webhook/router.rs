@@ -19,6 +19,7 @@ use super::injector::resources::depends_on_quota;
 use super::injector::{AdmissionContext, Decision, Observed, Review, Verdict, review_with};
 use super::warnings;
 use crate::controllers::lookup::{Lookup, Subject};
+use crate::k8s::authors::Authors;
 use crate::k8s::cache::{CachedNamespace, Caches};
 use crate::metrics::METRICS;
 
@@ -33,6 +34,7 @@ pub(crate) struct Webhook {
     pub lookup: Lookup,
     pub caches: Caches,
     pub policy: crate::controllers::policy::Watches,
+    pub authors: Authors,
     /// The sidecar's image, unless a datacenter names one.
     pub image: String,
     /// Whether the chart installs the CNI plugin.
@@ -52,6 +54,7 @@ pub(super) fn router(webhook: Webhook) -> Router {
             "/inject/namespace",
             post(|State(it): Shared, Json(body): Body| async move { it.admit(body, true).await }),
         )
+        .route("/record/{secret}", super::authors::route(webhook.authors.clone()))
         .route("/validate/service", post(validate_service))
         .route("/validate/datacenter", post(validate_datacenter))
         .with_state(Arc::new(webhook))
@@ -79,7 +82,7 @@ fn allow<T: Resource>(request: &AdmissionRequest<T>, started: Instant, warnings:
     Json(response.into_review()).into_response()
 }
 
-fn invalid(error: impl std::fmt::Display) -> Response {
+pub(super) fn invalid(error: impl std::fmt::Display) -> Response {
     let review = AdmissionResponse::invalid(format!("invalid AdmissionReview: {error}")).into_review();
     (StatusCode::BAD_REQUEST, Json(review)).into_response()
 }

@@ -31,7 +31,7 @@ use super::wildcards;
 use super::workloads::{WorkloadChanges, Workloads};
 use crate::controllers::ReconcileError;
 use crate::k8s::cache::{CachedService, Caches, Demand};
-use crate::servers::{Request, ServerError, decode};
+use crate::servers::{Request, ServerError, User, decode};
 
 /// Maximum writes per pass, so that a backlog delays no deletion.
 const WRITES_MAX: usize = 25;
@@ -289,7 +289,9 @@ impl Attempts {
             }
             let entry_kind = kind.entry_kind().unwrap_or_default();
             let path = format!("/v1/config/{entry_kind}/{}", encode_path(&stored.name));
-            match split_rejection(pass.servers.delete(&path, &[("cas", &stored.modify_index.to_string())]).await)? {
+            let user = pass.user_of_deletion(*kind, owner).await;
+            let cas = stored.modify_index.to_string();
+            match split_rejection(pass.servers.delete(&path, &user.query(&[("cas", &cas)])).await)? {
                 Ok(false) => {}
                 Ok(true) => {
                     tracing::info!(kind = entry_kind, name = stored.name, owner, "deleted config entry");
@@ -331,11 +333,13 @@ impl Attempts {
         let mut outcomes = Vec::new();
         for (at, write) in plan.writes.iter().enumerate() {
             let mut result = None;
+            let mut user = User::default();
             if at < WRITES_MAX {
                 let is_new = !self.has_tried(write);
                 self.count += 1;
                 self.writes.insert(key(write), Attempt { number: self.count, entry: hash(&write.entry) });
-                result = put(pass, write, &write.entry).await?;
+                user = user_of(pass, write, &plan.deletes).await;
+                result = put(pass, write, &write.entry, &user).await?;
                 match (&write.origin, &result) {
                     (Origin::Resource(resource), Some(result)) => {
                         let synced = result.clone().map(|()| stored_in(pass.datacenter));
@@ -348,7 +352,7 @@ impl Attempts {
                 }
             }
             if let (Some(Err(_)), Some(fallback)) = (&result, &write.fallback) {
-                result = put(pass, write, fallback).await?;
+                result = put(pass, write, fallback, &user).await?;
             }
             // A wildcard is synced only once all its entries are.
             let is_wildcard = |(it, synced): &(&Resource, Result<String, Problem>)| {
@@ -368,10 +372,31 @@ impl Attempts {
     }
 }
 
+/// The user whose change causes `write`.
+async fn user_of(pass: &Pass<'_>, write: &Write<'_>, deletes: &[Delete<'_>]) -> User {
+    let own = match write.origin {
+        Origin::Resource(resource) => Some(resource),
+        // Its annotation may have changed the audit mode.
+        _ => pass.snapshot.resource(write.kind, &write.entry.owner).map(AsRef::as_ref),
+    };
+    let user = pass.user_of_write(&Vec::from_iter(own.into_iter().chain(write.wildcard))).await;
+    // The write may replace the entry of a deleted resource.
+    match deletes.iter().find(|it| it.kind == write.kind && it.target == write.target) {
+        Some(replaced) if user.0.is_none() => pass.user_of_deletion(replaced.kind, replaced.owner).await,
+        _ => user,
+    }
+}
+
 /// Writes `entry` for the target of `write`. `None` if the stored entry has changed since it was read.
-async fn put(pass: &Pass<'_>, write: &Write<'_>, entry: &Entry) -> Result<Option<Result<(), Problem>>, ServerError> {
+async fn put(
+    pass: &Pass<'_>,
+    write: &Write<'_>,
+    entry: &Entry,
+    user: &User,
+) -> Result<Option<Result<(), Problem>>, ServerError> {
     let request = plan::request(pass.datacenter, write, entry);
-    Ok(match split_rejection(pass.servers.put("/v1/config", &[("cas", &write.cas.to_string())], &request).await)? {
+    let cas = write.cas.to_string();
+    Ok(match split_rejection(pass.servers.put("/v1/config", &user.query(&[("cas", &cas)]), &request).await)? {
         Ok(applied) if applied != true => None,
         Ok(_) => {
             tracing::info!(kind = write.kind.name(), name = write.target, resource = entry.owner, "wrote config entry");

@@ -8,11 +8,11 @@ use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_runtime::transport::Boxed;
 
-use super::resource::{self, Problem, Reason, split_id};
+use super::resource::{self, Problem, Reason, Resource, split_id};
 use super::snapshot::{OwnerState, Snapshot};
 use super::status::Reporter;
 use crate::controllers::ReconcileError;
-use crate::servers::{ServerError, Servers};
+use crate::servers::{ServerError, Servers, User};
 
 /// A task that repeats for each datacenter.
 pub(crate) trait Job: Send {
@@ -54,6 +54,16 @@ pub(crate) enum Progress {
 }
 
 impl Pass<'_> {
+    /// The user whose change of one of `resources` causes a write.
+    pub(crate) async fn user_of_write(&self, resources: &[&Resource]) -> User {
+        self.reporter.attribution.of_write(resources).await
+    }
+
+    /// The user who causes the deletion of what the resource `owner` wrote.
+    pub(crate) async fn user_of_deletion(&self, kind: Kind, owner: &str) -> User {
+        self.reporter.attribution.of_deletion(self.snapshot, kind, owner).await
+    }
+
     /// Whether what the resource `owner` wrote may be deleted. The API server must confirm that a resource is missing:
     /// a new leader's cache may lag, and a CRD's deletion may arrive after those of its resources.
     pub(crate) async fn may_delete(

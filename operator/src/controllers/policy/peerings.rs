@@ -124,7 +124,8 @@ impl Peerings {
             let Some((kind, id)) = peering.owner() else { continue };
             let owner_state = snapshot.owner_state(datacenter, kind, id, &|resource| resource.name == peering.name);
             if pass.may_delete(kind, id, owner_state).await? {
-                servers.delete(&format!("/v1/peering/{}", peering.name), &[]).await?;
+                let user = pass.user_of_deletion(kind, id).await;
+                servers.delete(&format!("/v1/peering/{}", peering.name), &user.query(&[])).await?;
                 tracing::info!(peer = peering.name, owner = id, "deleted peering");
             }
         }
@@ -269,7 +270,10 @@ impl<'a> Side<'a> {
         let owner = format!("{} {}", self.resource.kind.name(), self.resource.id());
         let meta = json!({ OWNER: owner, TOKEN: token_id, VERSION: self.version.to_string() });
         let body = json!({ "PeerName": self.resource.name, "Meta": meta, "PeeringToken": token });
-        let request = Request { method: Method::POST, wait: DIAL_LIMIT, ..Request::put(path, &[], body.to_string()) };
+        let user = self.pass.user_of_write(&[self.resource]).await;
+        let query = user.query(&[]);
+        let request =
+            Request { method: Method::POST, wait: DIAL_LIMIT, ..Request::put(path, &query, body.to_string()) };
         let response = self.pass.servers.send(request).await.and_then(|it| crate::servers::decode(path, &it.body));
         response.map_err(|error| match error {
             ServerError::Refused { message, .. } => Problem::new(Reason::ConsulAgentError, message),

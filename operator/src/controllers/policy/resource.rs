@@ -16,6 +16,7 @@ use super::names::Scope;
 use super::snapshot::is_admin;
 use super::status::Status;
 use super::{audit, entry, registrations, translate};
+use crate::k8s::authors::Change;
 
 /// The annotation that selects a datacenter, on a resource or on its namespace.
 pub(crate) const DATACENTER: &str = "lictor.dev/datacenter";
@@ -34,6 +35,8 @@ pub(crate) struct Resource {
     pub uid: String,
     pub resource_version: String,
     pub generation: i64,
+    /// Its last change that the operator acts on.
+    pub change: Change,
     /// Unix seconds; the maximum for a resource that is not stored yet.
     pub created_at: i64,
     /// Whether only finalizers keep it. It counts as deleted.
@@ -160,6 +163,7 @@ impl Resource {
             uid: object.uid().unwrap_or_default(),
             resource_version: object.resource_version().unwrap_or_default(),
             generation: metadata.generation.unwrap_or_default(),
+            change: Change::applied(object),
             created_at: metadata.creation_timestamp.as_ref().map_or(i64::MAX, |time| time.0.as_second()),
             is_deleting: metadata.deletion_timestamp.is_some(),
             finalizers: object.finalizers().to_vec(),

@@ -147,13 +147,10 @@ impl Snapshot {
         owner: &str,
         describes: &dyn Fn(&Resource) -> bool,
     ) -> OwnerState {
-        let Some(listed) = self.kinds.get(&kind).filter(|_| self.manages(datacenter, kind)) else {
+        if !self.kinds.contains_key(&kind) || !self.manages(datacenter, kind) {
             return OwnerState::Held;
-        };
-        let position = listed.resources.binary_search_by_key(&split_id(owner), |it| (&it.namespace, &it.name));
-        let Some(resource) = position.ok().map(|at| &listed.resources[at]).filter(|it| !it.is_deleting) else {
-            return OwnerState::Missing;
-        };
+        }
+        let Some(resource) = self.resource(kind, owner) else { return OwnerState::Missing };
         let resource = resource.in_datacenter(datacenter);
         let is_reassigned = self.datacenter_for(resource).is_ok_and(|assigned| !is_same(assigned, datacenter));
         if is_reassigned || resource.desired.is_ok() && !describes(resource) {
@@ -161,6 +158,13 @@ impl Snapshot {
         } else {
             OwnerState::Held
         }
+    }
+
+    /// The resource `id`, unless it is deleted.
+    pub(super) fn resource(&self, kind: Kind, id: &str) -> Option<&Arc<Resource>> {
+        let resources = &self.kinds.get(&kind)?.resources;
+        let position = resources.binary_search_by_key(&split_id(id), |it| (&it.namespace, &it.name)).ok()?;
+        Some(&resources[position]).filter(|it| !it.is_deleting)
     }
 }
 

@@ -11,6 +11,7 @@ use lictor_runtime::Clock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::attribution::Attribution;
 use super::pass::Progress;
 use super::resource::{self, Problem, Resource};
 use super::snapshot::full_name;
@@ -73,6 +74,7 @@ pub(crate) struct Outcome<'a> {
 pub(crate) struct Reporter {
     pub client: Client,
     pub events: Events,
+    pub attribution: Attribution,
     pub clock: Arc<dyn Clock>,
 }
 
@@ -146,6 +148,7 @@ impl<'a> Outcome<'a> {
 impl Reporter {
     /// Updates the statuses that differ, and publishes an Event for each changed condition.
     pub(crate) async fn report(&self, outcomes: Vec<Outcome<'_>>) -> Progress {
+        self.attribution.observe(&outcomes);
         let now = Timestamp::try_from(self.clock.now()).unwrap_or_default().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let (mut updates, mut is_updated, mut has_backlog) = (0, false, false);
         for outcome in outcomes {

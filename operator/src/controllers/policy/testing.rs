@@ -9,13 +9,16 @@ use kube::api::DynamicObject;
 use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::FederatedDatacenter;
 use lictor_runtime::Clock;
+use lictor_types::history::USER_PARAMETER;
 use serde_json::{Value, json};
 
+use super::attribution::Attribution;
 use super::pass::{Job, Pass, Progress};
 use super::resource::Resource;
 use super::snapshot::{Listed, Snapshot};
 use super::status::Reporter;
 use crate::controllers::ReconcileError;
+use crate::k8s::authors::Authors;
 use crate::k8s::cache::{CachedNamespace, Caches};
 use crate::k8s::events::Events;
 use crate::k8s::names::Names;
@@ -47,6 +50,8 @@ pub(crate) struct ServerState {
     pub entries: BTreeMap<String, Value>,
     /// `PUT path` and `DELETE path`, in order. Writes of the catalog are followed by their body.
     pub writes: Vec<String>,
+    /// The user that each write names; empty for none.
+    pub users: Vec<String>,
     pub is_down: bool,
     index: u64,
 }
@@ -90,7 +95,10 @@ impl Cluster {
         let api = FakeApi::default();
         let clock = Arc::new(Ticking::default());
         let events = Events::new(api.client(), "operator-0");
-        let reporter = Reporter { client: api.client(), events, clock: clock.clone() };
+        let authors = Authors::new(api.client(), "lictor", "operator-0");
+        authors.set_secret("secret");
+        let attribution = Attribution::new(authors);
+        let reporter = Reporter { client: api.client(), events, attribution, clock: clock.clone() };
         let mut snapshot = Snapshot::default();
         for kind in Kind::ALL {
             api.hold(&definition_path(*kind), json!({ "metadata": { "name": kind.definition_name() } }));
@@ -228,6 +236,10 @@ impl Backend for Store {
         let remote = query.iter().find(|(key, _)| *key == "dc").map(|(_, name)| format!("/{name}{path}"));
         let path = remote.as_deref().unwrap_or(path);
         let mut state = self.state();
+        if method != Method::GET && !path.starts_with("/v1/kv/") {
+            let user = query.iter().find(|(key, _)| *key == USER_PARAMETER);
+            state.users.push(user.map_or("", |(_, user)| user).to_owned());
+        }
         match method {
             _ if state.is_down => Err(Fault::Unreachable),
             Method::GET => state.read(path),

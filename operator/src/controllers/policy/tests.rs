@@ -1,5 +1,6 @@
 //! Tests of the jobs and of admission, against fakes.
 
+mod attribution;
 mod audit;
 mod budget;
 mod bypass;

@@ -10,10 +10,26 @@ use super::*;
 use crate::controllers::policy::Watches;
 use crate::controllers::testing::Workloads;
 
+fn authors(cluster: &Workloads) -> Authors {
+    let authors = Authors::new(cluster.api.client(), "lictor", "operator-0");
+    authors.set_secret("secret");
+    authors
+}
+
 fn routes(cluster: &Workloads) -> Router {
     let (client, lookup, caches) = (cluster.api.client(), cluster.lookup(), cluster.caches.clone());
     let policy = Watches::new(&caches);
-    router(Webhook { client, lookup, caches, policy, image: "lictor".to_owned(), has_cni: false, uses_multus: false })
+    let authors = authors(cluster);
+    router(Webhook {
+        client,
+        lookup,
+        caches,
+        policy,
+        authors,
+        image: "lictor".to_owned(),
+        has_cni: false,
+        uses_multus: false,
+    })
 }
 
 /// The response to the creation of `object`, or to its update from `old`.
@@ -111,5 +127,33 @@ async fn datacenter_without_a_profile_gets_a_warning_when_its_spec_is_written() 
         let response = send(&mut routes, "/validate/datacenter", new, old).await;
         assert_eq!(response["allowed"], true);
         assert_eq!(response["warnings"].to_string().contains("profile: Kubernetes"), warns, "{response}");
+    }
+}
+
+#[tokio::test]
+async fn only_the_secret_path_stores_a_user_and_a_dry_run_stores_none() {
+    let cluster = Workloads::new();
+    let secret_path = authors(&cluster).webhook_path().unwrap();
+    let datacenter = |generation: i64| {
+        let metadata = json!({ "name": "dc1", "uid": "u", "generation": generation });
+        json!({ "apiVersion": "lictor.dev/v1alpha1", "kind": "ConsulDatacenter", "metadata": metadata })
+    };
+    let updated: DynamicObject = serde_json::from_value(datacenter(2)).unwrap();
+    let change = crate::k8s::authors::Change::of_datacenter(&updated);
+    for (path, is_dry_run, status, expected) in
+        [("/record/guess", false, 404, None), (&secret_path, true, 200, None), (&secret_path, false, 200, Some("ann"))]
+    {
+        let request = json!({
+            "uid": "u",
+            "kind": { "group": "", "version": "v1", "kind": "" },
+            "resource": { "group": "", "version": "v1", "resource": "" },
+            "operation": "UPDATE", "userInfo": { "username": "ann" }, "name": "dc1", "dryRun": is_dry_run,
+            "object": datacenter(2), "oldObject": datacenter(1),
+        });
+        let review = json!({ "apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "request": request });
+        let request = http::Request::post(path).header("content-type", "application/json");
+        let response = routes(&cluster).call(request.body(Body::from(review.to_string())).unwrap()).await.unwrap();
+        assert_eq!(response.status(), status);
+        assert_eq!(authors(&cluster).user_of(&change, None).await.as_deref(), expected);
     }
 }

@@ -372,6 +372,7 @@ fn context(
         clock: clock.clone(),
         random: Arc::new(SeededRng::new(seed)),
         events: Events::new(api.client(), "operator-0"),
+        authors: crate::k8s::authors::Authors::new(api.client(), "lictor", "operator-0"),
         cache: ReconcileCache::default(),
         serves_metrics: true,
         backups: crate::controllers::backup::Watches::default(),

@@ -20,7 +20,7 @@ use crate::controllers::policy::resource::{Problem, Reason};
 use crate::controllers::policy::snapshot::reaches;
 use crate::controllers::policy::status::Outcome;
 use crate::k8s::names::INJECTED_LABEL;
-use crate::servers::{Query, ServerError};
+use crate::servers::{Query, ServerError, User};
 
 /// A login token's description is this, followed by its node.
 const LOGIN_PREFIX: &str = "token created via login of ";
@@ -92,7 +92,8 @@ pub(super) async fn sync(
     for role in stored.iter().filter(|role| role.description == description) {
         let retained: Vec<_> = role.policies.iter().map(|link| link.name.clone()).filter(is_retained).collect();
         if retained.is_empty() && !roles.contains_key(&role.name) {
-            pass.servers.delete(&format!("/v1/acl/role/{}", role.id), &[]).await?;
+            let user = user_of(pass, &role.policies.iter().map(|link| link.name.clone()).collect()).await;
+            pass.servers.delete(&format!("/v1/acl/role/{}", role.id), &user.query(&[])).await?;
         } else {
             roles.entry(role.name.clone()).or_default().policies.extend(retained);
         }
@@ -137,7 +138,15 @@ async fn write(
     };
     let policies: Vec<_> = role.policies.iter().map(|policy| json!({ "Name": policy })).collect();
     let request = json!({ "Name": name, "Description": description, "Policies": policies });
-    Ok(split_rejection(pass.servers.put(&path, &[], &request).await)?.map(drop))
+    let linked = stored.iter().flat_map(|it| &it.policies).map(|link| link.name.clone()).collect();
+    let user = user_of(pass, &(&role.policies ^ &linked)).await;
+    Ok(split_rejection(pass.servers.put(&path, &user.query(&[]), &request).await)?.map(drop))
+}
+
+/// The user who has changed the grants of one of `policies`.
+async fn user_of(pass: &Pass<'_>, policies: &BTreeSet<String>) -> User {
+    let resources = pass.snapshot.resources_of(pass.datacenter, &[lictor_crds::policy::Kind::AclPolicy]);
+    pass.user_of_write(&Vec::from_iter(resources.filter(|it| policies.contains(&it.name)).map(AsRef::as_ref))).await
 }
 
 /// A secondary that is down does not fail the pass. Its pods get the role once it is back.

@@ -48,7 +48,8 @@ pub(super) async fn sync<'a>(
         let owner_state =
             snapshot.owner_state(datacenter, Kind::AclPolicy, owner, &|resource| resource.name == policy.name);
         if !is_taken_over && pass.may_delete(Kind::AclPolicy, owner, owner_state).await? {
-            servers.delete(&format!("/v1/acl/policy/{}", policy.id), &[]).await?;
+            let user = pass.user_of_deletion(Kind::AclPolicy, owner).await;
+            servers.delete(&format!("/v1/acl/policy/{}", policy.id), &user.query(&[])).await?;
             existing.remove(&policy.name);
             tracing::info!(policy = policy.name, owner, "deleted ACL policy");
         }
@@ -78,7 +79,8 @@ async fn write(
         }
     }
     let request = json!({ "Name": resource.name, "Description": description, "Rules": spec.rules });
-    let written = split_rejection(pass.servers.put(&path, &[], &request).await)?;
+    let user = pass.user_of_write(&[resource]).await;
+    let written = split_rejection(pass.servers.put(&path, &user.query(&[]), &request).await)?;
     Ok(written.map(|_| true).map_err(|problem| match problem.message.split_once("Failed to parse ACL rules: ") {
         Some((_, cause)) => Problem::invalid(format!("spec.rules: {cause}")),
         None => problem,

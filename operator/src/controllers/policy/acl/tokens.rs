@@ -47,7 +47,8 @@ pub(super) async fn sync<'a>(
             if snapshot.resources_of(datacenter, KINDS).any(|resource| resource.id() == owner) {
                 issued::forget(pass, owner).await?;
             }
-            servers.delete(&format!("/v1/acl/token/{}", token.accessor_id), &[]).await?;
+            let user = pass.user_of_deletion(Kind::AclToken, owner).await;
+            servers.delete(&format!("/v1/acl/token/{}", token.accessor_id), &user.query(&[])).await?;
             tracing::info!(accessor_id = token.accessor_id, owner, "revoked ACL token");
         }
     }
@@ -100,7 +101,8 @@ async fn write(
     };
     let reusable = delivered.filter(|value| !is_recorded && is_unedited.unwrap_or(!exists && is_uuid(value)));
     if exists && !is_delivered {
-        pass.servers.delete(&path, &[]).await?;
+        let user = pass.user_of_write(&[resource]).await;
+        pass.servers.delete(&path, &user.query(&[])).await?;
         tracing::info!(resource = resource.id(), "revoked ACL token, because its Secret does not have it");
     }
 
@@ -121,7 +123,8 @@ async fn write(
         // Created first, so that a pod never starts with a token that the servers do not know.
         let value = reusable.map_or_else(|| SystemRng.uuid(), str::to_owned);
         request["SecretID"] = value.as_str().into();
-        pass.servers.put("/v1/acl/token", &[], &request).await?;
+        let user = pass.user_of_write(&[resource]).await;
+        pass.servers.put("/v1/acl/token", &user.query(&[]), &request).await?;
         deliver(&secrets, resource, &value, secret.as_ref()).await?;
         issued::record(pass, &resource.id(), &value).await?;
         tracing::info!(
@@ -141,7 +144,8 @@ async fn write(
     if is_current(&token, &request) {
         return Ok(Ok(false));
     }
-    pass.servers.put(&path, &[], &request).await?;
+    let user = pass.user_of_write(&[resource]).await;
+    pass.servers.put(&path, &user.query(&[]), &request).await?;
     Ok(Ok(true))
 }
 

@@ -232,8 +232,14 @@ async fn resources_wait_for_the_state_and_are_written_once_it_is_back() {
     caches.namespaces.seed("", "shop", None);
     let watches = Watches::new(&caches).for_tenure(&caches);
     let connector = crate::servers::testing::FakeServers::connector(cluster.servers.clone());
-    let syncing =
-        Box::pin(run(cluster.api.client(), connector, watches.clone(), cluster.reporter.events.clone(), String::new()));
+    let syncing = Box::pin(run(
+        cluster.api.client(),
+        connector,
+        watches.clone(),
+        cluster.reporter.events.clone(),
+        cluster.reporter.attribution.authors.clone(),
+        String::new(),
+    ));
     let mut running = Box::pin(async {
         tokio::join!(
             syncing,
