@@ -87,8 +87,7 @@ impl Flags {
         let limit = LIMIT_MAX.to_string();
         loop {
             for change in std::mem::take(&mut page.changes) {
-                let line =
-                    if self.output.is_text() { text(&change) } else { escape(&serde_json::json!(change).to_string()) };
+                let line = self.output.stream_item(&serde_json::json!(change), || text(&change));
                 // A closed pipe ends it, as with `head`.
                 if writeln!(std::io::stdout(), "{line}").is_err() {
                     return Ok(Report::default());

@@ -41,8 +41,13 @@ enum Format {
 }
 
 impl OutputFlags {
-    pub(crate) fn is_text(self) -> bool {
-        matches!(self.output, Format::Text)
+    /// Formats `value` as one of a stream: a line of JSON, or a YAML document.
+    pub(crate) fn stream_item(self, value: &serde_json::Value, text: impl FnOnce() -> String) -> String {
+        match self.output {
+            Format::Text => text(),
+            Format::Json => crate::tap::escape(&value.to_string()),
+            Format::Yaml => format!("---\n{}", yaml(value)),
+        }
     }
 
     /// Reports `value` in the chosen format.

@@ -55,6 +55,11 @@ impl Rules {
         self.grant.viewer().is_some()
     }
 
+    /// Whether the token is that of a viewer of `namespace`.
+    pub(crate) fn views_namespace(&self, namespace: &str) -> bool {
+        self.grant.viewer().is_some_and(|viewer| viewer.namespace == namespace)
+    }
+
     /// Whether `service` is of the namespace that the token views.
     pub(crate) fn views(&self, service: &str) -> bool {
         self.grant.viewer().is_some_and(|viewer| viewer.has_service(service))

@@ -16,6 +16,7 @@ use crate::tables::{Key, lowercase};
 /// What a namespace has, in lower case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Viewer {
+    pub(super) namespace: String,
     /// With its wildcard.
     services: BTreeSet<Key>,
     nodes: BTreeSet<Key>,
@@ -31,7 +32,7 @@ impl Viewer {
         services.extend(claims.map(|(service, _)| service.clone()).chain([wildcard]));
         let instances = services.iter().flat_map(|service| store.services.of_service(service));
         let nodes = instances.map(|(node, _)| node.clone()).collect();
-        Some(Self { services, nodes })
+        Some(Self { namespace: namespace.to_owned(), services, nodes })
     }
 
     pub(super) fn permits(&self, resource: Resource, name: &str, access: Access, limits: Limits) -> bool {

@@ -7,6 +7,7 @@ use super::log::Record;
 use crate::access::Rules;
 use crate::config_entry::need_to_read;
 use crate::store::Store;
+use crate::tables::lowercase;
 
 impl Store {
     /// `rules` is `None` for the server itself. [`Rules`] cannot decide `reads_peerings`.
@@ -21,7 +22,13 @@ impl Store {
         if query.after.is_none() {
             records.reverse();
         }
-        let is_visible = |it: &Record<'_>| rules.as_ref().is_none_or(|rules| may_read(rules, reads_peerings, it));
+        // A viewer's rules cover only the services that exist, not one that is deleted or has yet to start.
+        let is_absent = |name: &str| self.services.of_service(&lowercase(name)).next().is_none();
+        let is_visible = |it: &Record<'_>| {
+            rules.as_ref().is_none_or(|rules| {
+                may_read(rules, reads_peerings, it) || rules.views_namespace(it.namespace) && is_absent(it.name)
+            })
+        };
         let records = records.into_iter().filter_map(|(_, bytes)| minicbor::decode::<Record<'_>>(bytes).ok());
         let changes = records.filter(|it| is_selected(query, it) && is_visible(it)).map(change);
         let mut page = HistoryPage::default();

@@ -52,7 +52,7 @@ impl<'a> Vault<'a> {
             let post = |path: String, body| self.send(namespace, &token, path, body);
             let request = json!({ "csr": csr_pem, "use_csr_values": true, "ttl": settings.intermediate_seconds() });
             let path = format!("{mount}/root/sign-intermediate");
-let sign = || post(path.clone(), request.clone());
+            let sign = || post(path.clone(), request.clone());
             let signed = match sign().await {
                 Err(cause) if cause.contains(NO_MOUNT) || cause.contains(NO_CA) => {
                     let both = |error| format!("{cause}; creating it failed: {error}");
