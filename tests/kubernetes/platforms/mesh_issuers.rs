@@ -21,6 +21,7 @@ pub(crate) fn cert_manager_signs(fixture: &Fixture) -> Outcome {
     let company = Company::new("");
     select(fixture, &json!({"name": "company"}))?;
     has_message(fixture, "check that cert-manager is installed")?;
+    plugin::check(harness, "changes --kind ca --actor ann", 0, "company")?;
     let (_, doctor) = plugin::run(harness, seconds(60), &["doctor", "-n", SYSTEM])?;
     doctor.out.contains("repair the issuer").then_some(()).ok_or(doctor.out)?;
     super::cert_manager::install_crds(harness)?;
@@ -72,11 +73,11 @@ fn issues_and_renews(fixture: &Fixture, company: &Company, issuer: Job, switch: 
     let load = harness.start_load("calls", &harness.process_of(APPS, "web")?, "http://127.0.0.1:9090", 5, 1)?;
     // Returns the certificate that has signed the leaf of `api`.
     let presented = |previous: &str| {
-        let dial = format!(
-            "sleep 1; openssl s_client -showcerts -connect {}:20000 </dev/null 2>&1 | sed -n /-BEGIN/,/-END/p",
-            harness.pod(APPS, "api")?.host()
-        );
         harness.eventually("api to present a new chain of the company", seconds(150), || {
+            let dial = format!(
+                "sleep 1; openssl s_client -showcerts -connect {}:20000 </dev/null 2>&1 | sed -n /-BEGIN/,/-END/p",
+                harness.pod(APPS, "api")?.host()
+            );
             let chain = harness.run(seconds(20), &["sh", "-c", &dial])?;
             company.verify(&chain, None)?;
             Ok(chain
@@ -97,6 +98,7 @@ fn issues_and_renews(fixture: &Fixture, company: &Company, issuer: Job, switch: 
     issuer.stop(harness)?;
     put(fixture, &format!("{ISSUER}/request"), &json!({}))?;
     harness.kubectl(&["delete", "pod", "-n", APPS, "-l", "app=api", "--grace-period=1"])?;
+    harness.wait_for_rollouts(APPS, &["deployment/api"])?;
     mesh::wait_for_call(harness, seconds(90))?;
     presented("")?;
     let status = fixture.get_json(ISSUER)?;
@@ -109,7 +111,8 @@ fn start(fixture: &Fixture, command: &str) -> Outcome<Job> {
 
 fn select(fixture: &Fixture, issuer: &Value) -> Outcome {
     let patch = json!({"spec": {"meshIssuerRef": issuer}}).to_string();
-    fixture.harness.kubectl(&["patch", "cdc", DATACENTER, "-n", SYSTEM, "--type=merge", "-p", &patch]).map(drop)
+    let arguments = ["patch", "cdc", DATACENTER, "-n", SYSTEM, "--type=merge", "-p", &patch];
+    fixture.harness.kubectl(&[&["--as=ann", "--as-group=system:masters"], &arguments[..]].concat()).map(drop)
 }
 
 fn has_message(fixture: &Fixture, expected: &str) -> Outcome {
