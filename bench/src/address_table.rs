@@ -78,7 +78,8 @@ fn measure(flags: &Flags, cluster: &Cluster) -> anyhow::Result<()> {
     let [p50, p99, most] = changes.percentiles();
     println!();
     println!(
-        "From the request to the API server until the sidecar has the change: p50 {p50} ms, p99 {p99} ms, max {most} ms"
+        "| what | Lictor | max |\n|---|---|---|\n\
+         | address table: a change reaches the sidecar | p50 {p50} ms, p99 {p99} ms | {most} ms |\n"
     );
     println!("The sidecar's CPU includes one request for its metrics every {POLL_INTERVAL:?}.");
     Ok(())

@@ -198,12 +198,24 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts the servers and waits for a leader.
     pub(crate) fn start(lictor: &Path, directory: &Path) -> anyhow::Result<Self> {
-        let addresses: Vec<String> = (1..=3).map(address).collect();
+        Self::start_at(lictor, directory, 1, &[])
+    }
+
+    /// The same from the address numbered `first`, with further arguments.
+    pub(crate) fn start_at(lictor: &Path, directory: &Path, first: u32, arguments: &[String]) -> anyhow::Result<Self> {
+        let addresses: Vec<String> = (first..first + 3).map(address).collect();
         let join: Vec<String> = addresses.iter().map(|it| format!("-server-address={it}:8300")).collect();
+        let arguments = [&join, arguments].concat();
         let mut servers = Vec::new();
         for (number, address) in addresses.iter().enumerate() {
             let name = format!("server-{}", number + 1);
-            servers.push(Process::start(lictor, directory, &name, address, &server(&name, address, directory, &join))?);
+            servers.push(Process::start(
+                lictor,
+                directory,
+                &name,
+                address,
+                &server(&name, address, directory, &arguments),
+            )?);
         }
         let cluster = Self { servers, directory: directory.to_owned(), join };
         cluster.leader()?;

@@ -19,8 +19,9 @@ use anyhow::Context;
 use crate::Common;
 use crate::agents::{Cluster, Process, address, eventually};
 use crate::connection::runtime;
-use crate::proxy::traffic::{self, Application, Shape};
-use crate::proxy::{Peers, REST, Row, SMALL, cost, print_rows, rate};
+use crate::paired::{FAILED, Row, Table, cost, rate};
+use crate::proxy::traffic::{self, Application, Measured, Shape};
+use crate::proxy::{GOAL, Peers, REST, SMALL, SYSTEMS};
 use crate::report::heading;
 use client::{Https, Pki};
 use ours::Ours;
@@ -29,17 +30,18 @@ use ours::Ours;
 const PORT: u16 = 8443;
 
 const MEMORY_ROWS: [Row; 3] = [
-    cost("private memory, one route, MB", 1),
-    cost("private memory, many routes to one backend, MB", 1),
-    cost("private memory, many routes with a backend each, MB", 1),
+    cost("memory with one route, MB", 1),
+    cost("memory with many routes to one backend, MB", 1),
+    cost("memory with many routes and backends, MB", 1),
 ];
-const REQUEST_ROWS: [Row; 6] = [
-    rate("requests/s, one route, 64 connections", 0),
-    cost("CPU per request there, µs", 1),
-    rate("requests/s, many routes", 0),
-    cost("CPU per request there, µs", 1),
-    rate("requests/s, many routes / one route", 2),
-    rate("new connections/s, full handshakes", 0),
+const REQUEST_ROWS: [Row; 7] = [
+    rate("requests/s", 0).target(GOAL),
+    cost("CPU per request, µs", 1),
+    rate("requests/s with many routes", 0),
+    cost("CPU per request with many routes, µs", 1),
+    rate("many routes / one route", 2),
+    rate("new connections/s", 0),
+    FAILED,
 ];
 
 /// Flags of `gateway`.
@@ -106,14 +108,14 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let (with_one, with_many) = (start(one, 10)?, start(many, 20)?);
     let with_backends = start(Setup { backends: flags.routes, ..many }, 30)?;
     std::thread::sleep(REST);
-    println!("\n| many = {} routes | ours | Envoy | HAProxy | ours / the better peer |", flags.routes);
-    println!("|---|---|---|---|---|");
-    print_rows(&MEMORY_ROWS, 1, |at| {
+    println!("many routes: {}", flags.routes);
+    let table = Table::begin(&SYSTEMS);
+    table.measure("gateway", &MEMORY_ROWS, 1, |at| {
         Ok([with_one[at].megabytes()?, with_many[at].megabytes()?, with_backends[at].megabytes()?])
     })?;
     drop(with_backends);
     let duration = Duration::from_secs(flags.seconds);
-    print_rows(&REQUEST_ROWS, flags.rounds, |at| round(&with_one[at], &with_many[at], duration))?;
+    table.measure("gateway", &REQUEST_ROWS, flags.rounds, |at| round(&with_one[at], &with_many[at], duration))?;
     drop((with_one, with_many));
     let ours = Ours::start(&lictor, &cluster, 40, Setup { routes: flags.routes_during_changes, ..one })?;
     changes::measure(&ours, flags.new_routes, duration)
@@ -121,9 +123,11 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
 
 fn round(one: &Proxy<'_>, many: &Proxy<'_>, duration: Duration) -> anyhow::Result<[f64; REQUEST_ROWS.len()]> {
     let busy = Shape { connections: 64, response_bytes: SMALL, interval: None, reconnects: false };
-    let ((one_rate, one_cpu), (many_rate, many_cpu)) = (one.measure(busy, duration)?, many.measure(busy, duration)?);
-    let (handshakes, _) = one.measure(Shape { connections: 16, reconnects: true, ..busy }, duration)?;
-    Ok([one_rate, one_cpu, many_rate, many_cpu, many_rate / one_rate, handshakes])
+    let (to_one, one_cpu) = one.measure(busy, duration)?;
+    let (to_many, many_cpu) = many.measure(busy, duration)?;
+    let (fresh, _) = one.measure(Shape { connections: 16, reconnects: true, ..busy }, duration)?;
+    let failed = to_one.failed + to_many.failed + fresh.failed;
+    Ok([to_one.rate(), one_cpu, to_many.rate(), many_cpu, to_many.rate() / to_one.rate(), fresh.rate(), failed.into()])
 }
 
 impl<'a> Proxy<'a> {
@@ -142,12 +146,13 @@ impl<'a> Proxy<'a> {
         Ok(self.process.memory()?.private / 1e6)
     }
 
-    /// The requests per second, and the proxy's CPU time per request in µs.
-    fn measure(&self, shape: Shape, duration: Duration) -> anyhow::Result<(f64, f64)> {
+    /// The requests, and the proxy's CPU time per request in µs.
+    fn measure(&self, shape: Shape, duration: Duration) -> anyhow::Result<(Measured, f64)> {
         let before = self.process.thread_cpu_time()?;
         let measured =
             shape.run(self.target, duration).with_context(|| format!("the load on {}", self.process.name))?;
         let cpu = self.process.thread_cpu_time()?.saturating_sub(before);
-        Ok((measured.rate(), cpu.as_secs_f64() / measured.count() * 1e6))
+        let cost = cpu.as_secs_f64() / measured.count() * 1e6;
+        Ok((measured, cost))
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct Flags {
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let lictor = flags.common.lictor()?;
     heading(&lictor);
-    println!("\n| table | rows | operation | CPU µs | at ten times the rows | ratio |\n|---|---|---|---|---|---|");
+    println!("\n| what | rows | CPU µs | at ten times the rows | ratio | target |\n|---|---|---|---|---|---|");
     for table in TABLES.iter().filter(|table| table.name.contains(&flags.only)) {
         let directory = flags.common.directory()?;
         let mut server = Server::start(&lictor, directory.path())?;
@@ -49,7 +49,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
             let ratio = tenfold / usual;
             let verdict = if ratio > RATIO_MAX { " **missed**" } else { "" };
             println!(
-                "| {} | {size} | {} | {usual:.0} | {tenfold:.0} | {ratio:.1}{verdict} |",
+                "| {}: {} | {size} | {usual:.0} | {tenfold:.0} | {ratio:.1}{verdict} | {RATIO_MAX} |",
                 table.name,
                 operation.name()
             );

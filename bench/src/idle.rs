@@ -23,7 +23,7 @@ pub(crate) fn run(common: &Common) -> anyhow::Result<()> {
     std::thread::sleep(REST);
     println!("Memory in KiB, {REST:?} after the last process was ready (/proc/PID/status and smaps_rollup):");
     println!();
-    println!("| process | private (RssAnon) | RSS | PSS | file-backed (RssFile) | threads |");
+    println!("| process | private, KiB | RSS | PSS | file-backed (RssFile) | threads |");
     println!("|---|---|---|---|---|---|");
     let follower = (leader + 1) % cluster.servers.len();
     let parts = [

@@ -19,6 +19,7 @@ mod failover;
 mod fleet;
 mod gateway;
 mod growth;
+mod history;
 mod http1;
 mod idle;
 mod isolation;
@@ -27,12 +28,13 @@ mod kubernetes;
 mod kv;
 mod load;
 mod only;
+mod paired;
 mod peering;
 mod proxy;
 mod report;
 mod start;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
@@ -58,6 +60,8 @@ enum Bench {
     Failover(failover::Flags),
     /// Server CPU per operation at a usual size of each table, and at ten times it
     Growth(growth::Flags),
+    /// KV writes with the history of changes, beside servers without it
+    History(history::Flags),
     /// Private memory, RSS and PSS of an idle server, client agent and sidecar
     Idle(Common),
     /// Memory, CPU and lag of the address table with thousands of Services; needs root
@@ -108,6 +112,22 @@ impl Common {
     }
 }
 
+/// The binary that a flag names, or the one that `fetch` puts into the cache.
+fn binary(given: Option<&Path>, fetch: impl FnOnce(&Path) -> Result<PathBuf, String>) -> anyhow::Result<PathBuf> {
+    match given {
+        Some(path) => path.canonicalize().with_context(|| format!("no binary at {}", path.display())),
+        None => fetch(&cache()?).map_err(anyhow::Error::msg),
+    }
+}
+
+/// The tool cache, shared with the tests.
+fn cache() -> anyhow::Result<PathBuf> {
+    let given = std::env::var_os("LICTOR_CACHE").map(PathBuf::from);
+    let of_the_user = || std::env::var_os("XDG_CACHE_HOME").map(|base| PathBuf::from(base).join("lictor"));
+    let at_home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/lictor"));
+    given.or_else(of_the_user).or_else(at_home).context("set LICTOR_CACHE: no HOME here")
+}
+
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().bench {
         Bench::Kv(flags) => kv::run(&flags),
@@ -116,6 +136,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Load(flags) => only::run(&flags),
         Bench::Failover(flags) => failover::run(&flags),
         Bench::Growth(flags) => growth::run(&flags),
+        Bench::History(flags) => history::run(&flags),
         Bench::Idle(common) => idle::run(&common),
         Bench::AddressTable(flags) => address_table::run(&flags),
         Bench::CatalogSync(flags) => catalog_sync::run(&flags),

@@ -24,9 +24,9 @@ const IDLE: Duration = Duration::from_secs(60);
 pub(crate) struct Flags {
     #[command(flatten)]
     common: Common,
-    /// The Envoy binary.
+    /// The Envoy binary; by default that of the tests, fetched into the cache.
     #[arg(long, value_name = "PATH")]
-    envoy: PathBuf,
+    envoy: Option<PathBuf>,
     /// The services that each side exports.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     services: u32,
@@ -83,13 +83,13 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         })?;
     }
     println!(
-        "\nraft entries of both sides in {IDLE:?} at rest: {} peered, {unpeered} before",
+        "\n| what | Lictor |\n|---|---|\n| peering: raft entries in an idle minute | {}; {unpeered} without it |",
         idle_entries([&east, &west])?
     );
     let mut delays = runtime()?.block_on(health_delays(&east, &west, flags.services))?;
     delays.sort();
-    let [p50, p99] = [50, 99].map(|percent| delays[delays.len() * percent / 100]);
-    println!("a change of health reaches the peer, {} services each way: p50 {p50:.1?}, p99 {p99:.1?}", flags.services);
+    let [p50, p99] = [50, 99].map(|percent| delays[delays.len() * percent / 100].as_secs_f64() * 1e3);
+    println!("| peering: a change of health reaches the peer | p50 {p50:.1} ms, p99 {p99:.1} ms |");
     gateway::compare(flags, &lictor, directory.path(), &east)
 }
 

@@ -12,7 +12,8 @@ mod pair;
 pub(crate) mod traffic;
 
 use std::cell::Cell;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -20,7 +21,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::Common;
 use crate::agents::{Process, address, eventually, get};
-use crate::report::{heading, median, spread};
+use crate::paired::{FAILED, Row, Table, cost, rate};
+use crate::report::heading;
 use pair::{Implementation, Mesh, Pair};
 use traffic::{Application, Shape};
 
@@ -31,34 +33,23 @@ const CARRIED: usize = 1_200_000;
 /// Time for idle connections to free their buffers, and for the allocator to return them.
 pub(crate) const REST: Duration = Duration::from_secs(5);
 
-/// A row of a table.
-pub(crate) struct Row {
-    name: &'static str,
-    digits: usize,
-    is_higher_better: bool,
-}
+/// The goal of a proxy's rates: this many times the better peer's.
+pub(crate) const GOAL: f64 = 1.25;
+pub(crate) const SYSTEMS: [&str; 3] = ["Lictor", "Envoy", "HAProxy"];
 
-pub(crate) const fn rate(name: &'static str, digits: usize) -> Row {
-    Row { name, digits, is_higher_better: true }
-}
-
-pub(crate) const fn cost(name: &'static str, digits: usize) -> Row {
-    Row { name, digits, is_higher_better: false }
-}
-
-const REQUEST_ROWS: [Row; 8] = [
-    rate("requests/s, 64 connections", 0),
-    cost("CPU per request there, µs", 1),
+const REQUEST_ROWS: [Row; 9] = [
+    rate("requests/s", 0).target(GOAL),
+    cost("CPU per request, µs", 1),
     cost("added p50 at 1,000/s, µs", 0),
     cost("added p99 at 1,000/s, µs", 0),
     cost("CPU at 1,000/s, cores", 3),
-    rate("new connections/s; with TCP, full handshakes", 0),
-    rate("one stream, Gbit/s", 2),
-    cost("CPU per byte there, ns", 2),
+    rate("new connections/s", 0),
+    rate("one stream, Gbit/s", 2).target(GOAL),
+    cost("CPU per byte, ns", 2),
+    FAILED,
 ];
-const MEMORY_ROWS: [Row; 2] =
-    [cost("private memory without connections, MB", 1), cost("private memory per idle connection, KiB", 1)];
-const GRPC_ROWS: [Row; 2] = [rate("calls/s, 64 at a time on 8 connections", 0), cost("CPU per call there, µs", 1)];
+const MEMORY_ROWS: [Row; 2] = [cost("memory without connections, MB", 1), cost("memory per idle connection, KiB", 1)];
+const GRPC_ROWS: [Row; 3] = [rate("calls/s", 0).target(GOAL), cost("CPU per call, µs", 1), FAILED];
 
 /// The protocol of the measured service.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -77,6 +68,14 @@ impl Protocol {
         }
     }
 
+    fn title(self) -> &'static str {
+        match self {
+            Self::Tcp => "TCP",
+            Self::Http => "HTTP/1.1",
+            Self::Grpc => "gRPC",
+        }
+    }
+
     /// The method and the path prefix that the service's intention allows.
     fn allowed_request(self) -> Option<(&'static str, &'static str)> {
         match self {
@@ -90,9 +89,9 @@ impl Protocol {
 /// The proxies that ours is compared with.
 #[derive(clap::Args)]
 pub(crate) struct Peers {
-    /// The Envoy binary. In `proxy` it runs with two workers.
+    /// The Envoy binary; by default that of the tests, fetched into the cache. In `proxy` it runs with two workers.
     #[arg(long, value_name = "PATH")]
-    envoy: PathBuf,
+    envoy: Option<PathBuf>,
     /// The HAProxy binary. In `proxy` it runs with one thread.
     #[arg(long, value_name = "PATH", default_value = "/usr/sbin/haproxy")]
     haproxy: PathBuf,
@@ -101,7 +100,7 @@ pub(crate) struct Peers {
 impl Peers {
     /// The binaries of Envoy and HAProxy. Also raises the limit of open files, which all proxies inherit.
     pub(crate) fn prepare(&self) -> anyhow::Result<(PathBuf, PathBuf)> {
-        let envoy = self.envoy.canonicalize().with_context(|| format!("no Envoy at {}", self.envoy.display()))?;
+        let envoy = crate::binary(self.envoy.as_deref(), lictor_tests::envoy::binary)?;
         let haproxy = self.haproxy.canonicalize();
         let haproxy = haproxy.with_context(|| format!("no HAProxy at {}; set --haproxy", self.haproxy.display()))?;
         let maximum = getrlimit(Resource::Nofile).maximum;
@@ -136,12 +135,14 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let (lictor, directory) = (flags.common.lictor()?, flags.common.directory()?);
     let (envoy, haproxy) = flags.peers.prepare()?;
     heading(&lictor);
+    print_versions(&envoy, &haproxy);
     let host = address(1);
     let arguments = ["agent".to_owned(), "-dev".to_owned(), format!("-bind={host}"), format!("-client={host}")];
     let agent = Process::start(&lictor, directory.path(), "agent", &host, &arguments)?;
     eventually("the agent has a CA", || get(&agent.http(), "/v1/connect/ca/roots"))?;
     let mesh = Mesh { lictor: &lictor, agent: &agent, directory: directory.path(), pairs: Cell::new(0) };
     let duration = Duration::from_secs(flags.seconds);
+    let table = Table::begin(&SYSTEMS);
     for &protocol in &flags.protocols {
         let application = match protocol {
             Protocol::Tcp | Protocol::Http => Application::start(&host, traffic::serve)?,
@@ -151,41 +152,35 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         let haproxy = |buffer_bytes| start(Implementation::HaProxy { binary: &haproxy, buffer_bytes });
         let pairs =
             [start(Implementation::BuiltIn)?, start(Implementation::Envoy(&envoy))?, haproxy(haproxy::DEFAULT_BUFFER)?];
-        println!("\n| {}, both proxies together | ours | Envoy | HAProxy | ours / the better peer |", protocol.name());
-        println!("|---|---|---|---|---|");
         if protocol == Protocol::Grpc {
-            print_rows(&GRPC_ROWS, flags.rounds, |at| grpc_round(&pairs[at], duration))?;
+            table.measure(protocol.title(), &GRPC_ROWS, flags.rounds, |at| grpc_round(&pairs[at], duration))?;
             continue;
         }
         // First, while no other load has left memory behind.
-        print_rows(&MEMORY_ROWS, 1, |at| idle_memory(&pairs[at], flags))?;
+        table.measure(protocol.title(), &MEMORY_ROWS, 1, |at| idle_memory(&pairs[at], flags))?;
         let bulk_pairs = [&pairs[0], &pairs[1], &haproxy(haproxy::BULK_BUFFER)?];
-        print_rows(&REQUEST_ROWS, flags.rounds, |at| round(&pairs[at], bulk_pairs[at], &application, duration))?;
+        table.measure(protocol.title(), &REQUEST_ROWS, flags.rounds, |at| {
+            round(&pairs[at], bulk_pairs[at], &application, duration)
+        })?;
     }
     Ok(())
 }
 
-/// Measures ours, Envoy and HAProxy, by their position, in alternating rounds, and prints the rows.
-pub(crate) fn print_rows<const N: usize>(
-    rows: &[Row; N],
-    rounds: u32,
-    measure: impl Fn(usize) -> anyhow::Result<[f64; N]>,
-) -> anyhow::Result<()> {
-    let round = |_| anyhow::Ok([measure(0)?, measure(1)?, measure(2)?]);
-    let rounds = (0..rounds).map(round).collect::<anyhow::Result<Vec<_>>>()?;
-    for (index, Row { name, digits, is_higher_better }) in rows.iter().enumerate() {
-        let values = [0, 1, 2].map(|at| rounds.iter().map(|round| round[at][index]).collect::<Vec<_>>());
-        let cells = values.each_ref().map(|it| spread(it, *digits)).join(" | ");
-        let [ours, envoy, haproxy] = values.map(median);
-        let better = if *is_higher_better { envoy.max(haproxy) } else { envoy.min(haproxy) };
-        println!("| {name} | {cells} | {:.2} |", ours / better);
-    }
-    Ok(())
+/// Prints the versions of the peers as a table.
+fn print_versions(envoy: &Path, haproxy: &Path) {
+    let version = |binary: &Path, flag: &str| {
+        let output = Command::new(binary).arg(flag).output().map(|it| it.stdout).unwrap_or_default();
+        let output = String::from_utf8_lossy(&output);
+        let is_version = |word: &&str| word.starts_with(char::is_numeric) && word.matches('.').count() == 2;
+        output.split([' ', '/', '-']).find(is_version).unwrap_or("unknown").to_owned()
+    };
+    let versions = format!("Envoy {}, HAProxy {}", version(envoy, "--version"), version(haproxy, "-v"));
+    println!("\n| what | value |\n|---|---|\n| other proxies | {versions} |");
 }
 
 fn grpc_round(pair: &Pair, duration: Duration) -> anyhow::Result<[f64; GRPC_ROWS.len()]> {
-    let ((calls, elapsed), cpu) = pair.measure(|upstream| grpc::run(upstream, duration))?;
-    Ok([calls / elapsed.as_secs_f64(), cpu / calls * 1e6])
+    let (calls, cpu) = pair.measure(|upstream| grpc::run(upstream, duration))?;
+    Ok([calls.rate(), cpu / calls.count() * 1e6, calls.failed.into()])
 }
 
 fn round(
@@ -199,7 +194,7 @@ fn round(
     let paced = Shape { connections: 4, interval: Some(Duration::from_millis(4)), ..usual };
     let (busy, busy_cpu) = measure(Shape { connections: 64, ..usual })?;
     let (direct, (calm, calm_cpu)) = (paced.run(application.address, duration)?, measure(paced)?);
-    let added = |share| (calm.quantile(share).as_secs_f64() - direct.quantile(share).as_secs_f64()) * 1e6;
+    let added = |share| (calm.quantile(share) - direct.quantile(share)) * 1e6;
     let (fresh, _) = measure(Shape { connections: 16, reconnects: true, ..usual })?;
     let bulk_bytes = 32 << 20;
     let (bulk, bulk_cpu) =
@@ -213,6 +208,7 @@ fn round(
         fresh.rate(),
         bulk.rate() * bulk_bytes as f64 * 8.0 / 1e9,
         bulk_cpu / (bulk.count() * bulk_bytes as f64) * 1e9,
+        (busy.failed + calm.failed + fresh.failed + bulk.failed).into(),
     ])
 }
 

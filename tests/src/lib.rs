@@ -7,6 +7,7 @@ pub mod conda;
 pub mod consul;
 pub mod debian;
 pub mod dns;
+pub mod envoy;
 pub mod http;
 pub mod linearizability;
 pub mod namespaces;

@@ -10,12 +10,12 @@ use anyhow::{Context, bail};
 use clap::Args;
 use lictor_tests::debian;
 
+use crate::compare::consul_binary;
 use crate::compare::results::quantile;
 use crate::compare::systems::{Binaries, Group, System};
-use crate::compare::{cache, consul_binary};
 use crate::kind::Kind;
-use crate::report::{heading, median, spread};
-use crate::{Common, load};
+use crate::report::{heading, median, number};
+use crate::{Common, cache, load};
 
 /// The systems that serve DNS.
 const SYSTEMS: [System; 2] = [System::Ours, System::Consul];
@@ -106,8 +106,8 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     }
     println!("{} rounds of {} s, interleaved\n", flags.rounds, flags.seconds);
     println!(
-        "| question | ours/s | Consul/s | ratio | target | met | server's CPU µs per answer: ours, Consul | answer bytes: ours, Consul \
-         | at Consul's best: p50, p99 ms of ours | of Consul | lost |"
+        "| what | Lictor | Consul | times better | target | met | server's CPU µs per answer: ours, Consul | answer bytes: ours, Consul \
+         | at Consul's best: p50, p99 ms of ours | of Consul | failed requests |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|---|");
     for case in &QUERY_CASES {
@@ -129,19 +129,19 @@ fn line(case: &QueryCase, flags: &Flags, groups: &[Group], directory: &Path) -> 
     let middle = |at: usize, of: fn(&Measured) -> f64| median(best[at].iter().map(of).collect());
     let rate = middle(1, |it| it.per_second);
     let mut slow: [Vec<f64>; 2] = Default::default();
-    let mut lost: u64 = best.iter().flatten().map(|it| it.lost).sum();
+    let mut lost = best.each_ref().map(|rounds| rounds.iter().map(|it| it.lost).sum::<u64>());
     for _ in 0..flags.rounds {
         for (at, group) in groups.iter().enumerate() {
             let measured = run_dnsperf(case, group, flags.seconds, Some(rate), directory)?;
-            lost += measured.lost;
+            lost[at] += measured.lost;
             slow[at].extend(measured.latencies);
         }
     }
     let ratio = middle(0, |it| it.per_second) / rate;
-    let rates = |at: usize| spread(&best[at].iter().map(|it| it.per_second).collect::<Vec<_>>(), 0);
+    let rates = |at: usize| format!("{}/s", number(middle(at, |it| it.per_second), 0));
     let shares = slow.map(|all| format!("{:.3}, {:.3}", quantile(all.clone(), 0.5), quantile(all, 0.99)));
     Ok(format!(
-        "| {} | {} | {} | {ratio:.1} | ≥ {}x | {} | {:.1}, {:.1} | {:.0}, {:.0} | {} | {} | {lost} |",
+        "| DNS: {} | {} | {} | {ratio:.2} | ≥ {}x Consul | {} | {:.1}, {:.1} | {:.0}, {:.0} | {} | {} | {} |",
         case.title,
         rates(0),
         rates(1),
@@ -153,6 +153,7 @@ fn line(case: &QueryCase, flags: &Flags, groups: &[Group], directory: &Path) -> 
         middle(1, |it| it.answer_bytes as f64),
         shares[0],
         shares[1],
+        lost.map(|it| it.to_string()).join(", "),
     ))
 }
 

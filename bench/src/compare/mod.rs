@@ -39,7 +39,7 @@ use crate::compare::results::{Results, Sample};
 use crate::compare::rows::{ROWS, Row, Setting};
 use crate::compare::systems::{Binaries, Group, SERVERS, System};
 use crate::report::heading;
-use crate::{Common, disk};
+use crate::{Common, binary, disk};
 
 /// File descriptors needed for 10,000 watchers and Consul's connection limits.
 const FILES: u64 = 16_000;
@@ -159,8 +159,9 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     };
     heading(&binaries.ours);
     let versions: Vec<String> = plan.systems.iter().map(|system| binaries.version(*system)).collect();
-    println!("systems: {}", versions.join("; "));
     let before = disk::sync_time(directory.path())?;
+    println!("\n| what | value |\n|---|---|\n| servers | {} |", versions.join(", "));
+    println!("| fsync | {:.2} ms |\n", before.as_secs_f64() * 1e3);
     let mut comparison = Comparison {
         plan: &plan,
         binaries: &binaries,
@@ -212,22 +213,6 @@ fn binaries(flags: &Flags) -> anyhow::Result<Binaries> {
 /// The Consul binary that `--consul` names, or the current release.
 fn consul_binary(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     binary(given, |cache| Release::V1_22.binary(cache))
-}
-
-/// The binary that a flag names, or the one that `fetch` puts into the cache.
-fn binary(given: Option<&Path>, fetch: impl FnOnce(&Path) -> Result<PathBuf, String>) -> anyhow::Result<PathBuf> {
-    match given {
-        Some(path) => path.canonicalize().with_context(|| format!("no binary at {}", path.display())),
-        None => fetch(&cache()?).map_err(anyhow::Error::msg),
-    }
-}
-
-/// The tool cache, shared with the tests.
-fn cache() -> anyhow::Result<PathBuf> {
-    let given = std::env::var_os("LICTOR_CACHE").map(PathBuf::from);
-    let of_the_user = || std::env::var_os("XDG_CACHE_HOME").map(|base| PathBuf::from(base).join("lictor"));
-    let at_home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/lictor"));
-    given.or_else(of_the_user).or_else(at_home).context("set LICTOR_CACHE: no HOME here")
 }
 
 /// Raises the file descriptor limit for this process and its children.

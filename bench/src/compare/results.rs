@@ -7,10 +7,10 @@ use std::path::Path;
 use serde_json::json;
 
 use crate::agents::Memory;
-use crate::compare::rows::{ROWS, Row};
+use crate::compare::rows::{ROWS, Row, Unit};
 use crate::compare::systems::System;
 use crate::load::Outcome;
-use crate::report::median;
+use crate::report::{median, number};
 
 /// One measurement of one system.
 #[derive(Clone, Debug, Default)]
@@ -93,9 +93,9 @@ impl Results {
     /// The table of ratios and targets.
     pub(crate) fn print(&self) {
         println!(
-            "| what | ours | Consul | etcd | ours / Consul | ours / etcd | target | met | servers' CPU µs per operation: ours, Consul, etcd | errors |"
+            "| what | Lictor | Consul | etcd | times better | target | met | server CPU per operation, µs | failed requests |"
         );
-        println!("|---|---|---|---|---|---|---|---|---|---|");
+        println!("|---|---|---|---|---|---|---|---|---|");
         for row in self.rows() {
             println!("{}", self.line(row));
         }
@@ -108,10 +108,9 @@ impl Results {
     fn line(&self, row: &'static Row) -> String {
         let [ours, consul, etcd] = System::ALL.map(|system| self.result(row.name, system));
         let shown = |system: System, value: Option<f64>| value.map_or("–".into(), |it| self.cell(row, system, it));
-        let ratio = |other: Option<f64>| match (ours, other) {
-            (Some(ours), Some(other)) if other > 0.0 => format!("{:.2}", ours / other),
-            _ => "–".into(),
-        };
+        let times_better =
+            |peer: f64| ours.map(|ours| if row.unit == Unit::PerSecond { ours / peer } else { peer / ours });
+        let ratio = [consul, etcd].into_iter().flatten().filter_map(times_better).reduce(f64::min);
         let met = match row.target.met(ours, consul, etcd, |other| {
             ROWS.iter().find(|it| it.name == other).and_then(|it| self.result(it.name, System::Ours))
         }) {
@@ -122,16 +121,18 @@ impl Results {
         let costs = System::ALL
             .map(|system| self.middle(row.name, system, |it| it.cost).map_or("–".into(), |it| format!("{it:.0}")));
         let costs = if costs.iter().all(|it| it == "–") { "–".into() } else { costs.join(", ") };
-        let errors: u64 =
-            System::ALL.iter().flat_map(|system| self.samples(row.name, *system)).map(|it| it.errors).sum();
+        let errors = System::ALL.map(|system| match self.samples(row.name, system) {
+            [] => "–".to_owned(),
+            samples => samples.iter().map(|it| it.errors).sum::<u64>().to_string(),
+        });
+        let errors = errors.join(", ");
         format!(
-            "| {} | {} | {} | {} | {} | {} | {} | {met} | {costs} | {errors} |",
+            "| {} | {} | {} | {} | {} | {} | {met} | {costs} | {errors} |",
             row.title,
             shown(System::Ours, ours),
             shown(System::Consul, consul),
             shown(System::Etcd, etcd),
-            ratio(consul),
-            ratio(etcd),
+            number(ratio.unwrap_or(f64::NAN), 2),
             row.target.text(row.unit),
         )
     }
@@ -223,7 +224,7 @@ mod tests {
             results.add("put-leader", system, Sample::of(value));
         }
         let line = results.line(&ROWS[0]);
-        assert!(line.contains("| 60/s | 10/s | 31/s | 6.00 | 1.94 | ≥ 8x Consul, ≥ 2x etcd | **missed** |"), "{line}");
+        assert!(line.contains("| 60/s | 10/s | 31/s | 1.94 | ≥ 8x Consul, ≥ 2x etcd | **missed** |"), "{line}");
     }
 
     #[test]
@@ -232,6 +233,9 @@ mod tests {
         results.add("memory-empty", System::Ours, Sample::megabytes(Memory { private: 5e6, rss: 30e6 }));
         results.add("memory-empty", System::Consul, Sample::megabytes(Memory { private: 20e6, rss: 90e6 }));
         let line = results.line(crate::compare::rows::find("memory-empty").expect("the row exists"));
-        assert!(line.contains("| 5.0 MB (RSS 30.0 MB) | 20.0 MB (RSS 90.0 MB) | – | 0.25 | – | – | – |"), "{line}");
+        assert!(
+            line.contains("| 5.0 MB (RSS 30.0 MB) | 20.0 MB (RSS 90.0 MB) | – | 4.00 | – | – | – | 0, 0, – |"),
+            "{line}"
+        );
     }
 }

@@ -17,7 +17,7 @@ pub(crate) enum Unit {
 impl Unit {
     pub(crate) fn show(self, value: f64) -> String {
         match self {
-            Self::PerSecond => format!("{value:.0}/s"),
+            Self::PerSecond => format!("{}/s", crate::report::number(value, 0)),
             Self::Millis => format!("{value:.2} ms"),
             Self::Seconds => format!("{value:.2} s"),
             Self::Percent => format!("{value:.2} %"),
@@ -105,17 +105,17 @@ pub(crate) const ROWS: &[Row] = &[
     row("health-100", "health read of 100 instances, 16 connections", PerSecond, Target::Consul(10.0), Cluster),
     row("health-1000", "health read of 1,000 instances, 16 connections", PerSecond, Target::Consul(20.0), Cluster),
     row("register", "catalog registration, 64 connections", PerSecond, Target::Consul(6.0), Cluster),
-    row("watchers", "5,000 watchers of one key: write to last answer", Millis, Target::ShareOfConsul(0.5), Cluster),
+    row("watchers", "5,000 watchers of one key: write to last response", Millis, Target::ShareOfConsul(0.5), Cluster),
     row(
         "health-watchers-1000",
-        "1,000 watchers of a service's health: write to last answer",
+        "1,000 watchers of a service's health: write to last response",
         Millis,
         Target::ShareOfConsul(0.2),
         Cluster,
     ),
     row(
         "health-watchers-5000",
-        "5,000 watchers of a service's health: write to last answer",
+        "5,000 watchers of a service's health: write to last response",
         Millis,
         Target::ShareOfConsul(0.2),
         Cluster,

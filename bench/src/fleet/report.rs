@@ -65,7 +65,8 @@ impl Report {
     pub(super) fn phase(&mut self, phase: &str, rows: &[Row], usage: &anyhow::Result<Summary>) -> anyhow::Result<()> {
         println!("\n## {phase}, {} pods\n", self.pods);
         if !rows.is_empty() {
-            println!("| | result | target | at ten times the pods |\n|---|---|---|---|");
+            let pods = crate::report::number(self.pods.into(), 0);
+            println!("| what | {pods} pods | target | at ten times the pods |\n|---|---|---|---|");
         }
         for row in rows {
             println!("{}", self.line(phase, row));
@@ -106,7 +107,7 @@ impl Report {
             }
             None => format!("at most {limit} times"),
         });
-        format!("| {what} | {result} | {} | {growth} |", target.map(|it| it.to_string()).unwrap_or_default())
+        format!("| {phase}: {what} | {result} | {} | {growth} |", target.map(|it| it.to_string()).unwrap_or_default())
     }
 
     fn write(&mut self, line: &Value) -> anyhow::Result<()> {

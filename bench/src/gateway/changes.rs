@@ -36,9 +36,9 @@ pub(super) fn measure(ours: &Ours<'_>, new_routes: u32, duration: Duration) -> a
     let mut times = times.collect::<anyhow::Result<Vec<_>>>()?;
     times.sort_unstable();
     let quantile = |share: f64| times[((times.len() - 1) as f64 * share).round() as usize].as_secs_f64() * 1e3;
-    println!("\n| ours, at {routes} routes | |\n|---|---|");
+    println!("\nAt {routes} routes:\n\n| what | Lictor |\n|---|---|");
     println!(
-        "| a new route, from its write to its first 200 | p50 {:.1} ms, p99 {:.1} ms |",
+        "| gateway: a new route, from its write to its first 200 | p50 {:.1} ms, p99 {:.1} ms |",
         quantile(0.5),
         quantile(0.99)
     );
@@ -84,7 +84,7 @@ fn under_load(
         load.join().map_err(|_| anyhow!("the load's thread panicked"))?
     })?;
     let (sent, failed) = tallies.iter().fold((0, 0), |(sent, failed), it| (sent + it.sent, failed + it.failed));
-    println!("| failed requests while {what} | {failed} of {sent}, in {changes} changes |");
+    println!("| gateway: failed requests while {what} | {failed} of {sent}, in {changes} changes |");
     if let Some(error) = tallies.iter().find_map(|it| it.first_error.as_ref()) {
         eprintln!("a request failed while {what}: {error:#}");
     }

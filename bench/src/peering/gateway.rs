@@ -17,13 +17,18 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore};
 use super::{Flags, get, send};
 use crate::agents::{Process, address, eventually};
 use crate::connection::runtime;
+use crate::paired::{FAILED, Row, Table, cost, rate};
 use crate::proxy::SMALL;
 use crate::proxy::traffic::{self, Application, Shape, Target};
-use crate::report::{median, spread};
 
 const PORT: u16 = 8443;
 const ROUND: Duration = Duration::from_secs(2);
-const ROWS: [(&str, usize); 3] = [("connections/s", 0), ("CPU per connection, µs", 0), ("private memory, MB", 1)];
+const ROWS: [Row; 4] = [
+    rate("new connections/s", 0).target(1.5),
+    cost("CPU per connection, µs", 0),
+    cost("memory, MB", 1).target(3.0),
+    FAILED,
+];
 
 #[derive(Clone, Copy)]
 struct Named<'a> {
@@ -71,7 +76,12 @@ pub(super) fn compare(flags: &Flags, lictor: &Path, directory: &Path, server: &P
         format!("connect gateway -kind=mesh -register -address={}:{PORT} -http-addr={}", address(10), server.http());
     let gateways = [
         Process::of(Command::new(lictor).args(line.split(' ')), directory, "gateway", &address(10))?,
-        envoy(&flags.envoy, directory, &name, application.address)?,
+        envoy(
+            &crate::binary(flags.envoy.as_deref(), lictor_tests::envoy::binary)?,
+            directory,
+            &name,
+            application.address,
+        )?,
     ];
     let measure = |gateway: &Process| {
         let target = Named { address: SocketAddr::new(gateway.address.parse()?, PORT), hello: &hello };
@@ -80,21 +90,14 @@ pub(super) fn compare(flags: &Flags, lictor: &Path, directory: &Path, server: &P
         let measured =
             Shape { connections: 16, response_bytes: SMALL, interval: None, reconnects: true }.run(target, ROUND)?;
         let cpu = gateway.thread_cpu_time()?.saturating_sub(before).as_secs_f64();
-        anyhow::Ok([measured.rate(), cpu / measured.count() * 1e6, gateway.memory()?.private / 1e6])
+        anyhow::Ok([
+            measured.rate(),
+            cpu / measured.count() * 1e6,
+            gateway.memory()?.private / 1e6,
+            measured.failed.into(),
+        ])
     };
-    let rounds = (0..flags.rounds).map(|_| Ok([measure(&gateways[0])?, measure(&gateways[1])?]));
-    let rounds: Vec<_> = rounds.collect::<anyhow::Result<_>>()?;
-    println!("\n| mesh gateway | ours | Envoy | ours / Envoy |\n|---|---|---|---|");
-    for (row, (label, digits)) in ROWS.into_iter().enumerate() {
-        let [ours, envoy] = [0, 1].map(|at| Vec::from_iter(rounds.iter().map(|round| round[at][row])));
-        println!(
-            "| {label} | {} | {} | {:.2} |",
-            spread(&ours, digits),
-            spread(&envoy, digits),
-            median(ours) / median(envoy)
-        );
-    }
-    Ok(())
+    Table::begin(&["Lictor", "Envoy"]).measure("mesh gateway", &ROWS, flags.rounds, |at| measure(&gateways[at]))
 }
 
 fn envoy(binary: &Path, directory: &Path, server_name: &str, application: SocketAddr) -> anyhow::Result<Process> {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use h2::RecvStream;
 use h2::client::SendRequest;
@@ -16,6 +16,7 @@ use lictor_runtime::Tasks;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::traffic::Measured;
 use crate::connection::{REQUEST_TIMEOUT, grpc_frame, grpc_request, grpc_status, runtime};
 
 /// The path of every call, without its leading slash.
@@ -61,18 +62,28 @@ async fn read_body(body: &mut RecvStream) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Calls `address` back to back for `duration`. Returns the number of calls and the time that they
-/// took. Fails if any call does.
-pub(super) fn run(address: SocketAddr, duration: Duration) -> anyhow::Result<(f64, Duration)> {
-    let (tasks, message) = (Tasks::new(), grpc_frame(&vec![0_u8; MESSAGE_BYTES]));
-    runtime()?.block_on(async {
-        let senders = try_join_all((0..CONNECTIONS).map(|_| connect(address, &message, &tasks))).await?;
+/// Calls `address` back to back for `duration`.
+pub(super) fn run(address: SocketAddr, duration: Duration) -> anyhow::Result<Measured> {
+    let tasks = Tasks::new();
+    let message = grpc_frame(&vec![0_u8; MESSAGE_BYTES]);
+    Ok(runtime()?.block_on(async {
+        let mut warm_up = Measured::default();
+        let mut senders = Vec::new();
+        for _ in 0..CONNECTIONS {
+            senders.extend(warm_up.count_failure(connect(address, &message, &tasks).await).await);
+        }
         let begun = Instant::now();
         let callers = senders.iter().flat_map(|sender| std::iter::repeat_n(sender, CALLS_PER_CONNECTION));
-        let counts = try_join_all(callers.map(|sender| drive(sender, &message, begun + duration))).await;
+        let mut parts = join_all(callers.map(|sender| drive(sender, &message, begun, duration))).await;
         tasks.cancel();
-        Ok((counts?.into_iter().sum(), begun.elapsed()))
-    })
+        parts.push(warm_up);
+        Measured::total(parts)
+    }))
+}
+
+/// Makes one call.
+pub(super) fn probe(address: SocketAddr) -> anyhow::Result<()> {
+    runtime()?.block_on(connect(address, &grpc_frame(&Vec::<u8>::new()), &Tasks::new())).map(drop)
 }
 
 /// A new connection that has carried one call.
@@ -86,13 +97,15 @@ async fn connect(address: SocketAddr, message: &Bytes, tasks: &Tasks) -> anyhow:
     Ok(sender)
 }
 
-async fn drive(sender: &SendRequest<Bytes>, message: &Bytes, end: Instant) -> anyhow::Result<f64> {
-    let mut count = 0.0;
-    while Instant::now() < end {
-        call(sender, message).await?;
-        count += 1.0;
+async fn drive(sender: &SendRequest<Bytes>, message: &Bytes, begun: Instant, duration: Duration) -> Measured {
+    let mut measured = Measured::default();
+    while begun.elapsed() < duration {
+        let sent = Instant::now();
+        if measured.count_failure(call(sender, message).await).await.is_some() {
+            measured.count_success(begun, sent);
+        }
     }
-    Ok(count)
+    measured
 }
 
 async fn call(sender: &SendRequest<Bytes>, message: &Bytes) -> anyhow::Result<()> {

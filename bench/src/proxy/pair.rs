@@ -82,7 +82,7 @@ impl Mesh<'_> {
         }
         eventually("a request passes both proxies", || match protocol {
             Protocol::Tcp | Protocol::Http => traffic::open(upstream, 1, 1).map(drop),
-            Protocol::Grpc => grpc::run(upstream, Duration::ZERO).map(drop),
+            Protocol::Grpc => grpc::probe(upstream),
         })?;
         Ok(Pair { upstream, proxies })
     }

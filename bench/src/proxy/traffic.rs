@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use lictor_runtime::Tasks;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -18,6 +18,9 @@ use crate::connection::{REQUEST_TIMEOUT, runtime};
 const CHUNK: usize = 256 * 1024;
 /// Room for a head. A request's has the caller's certificates.
 pub(crate) const HEAD_MAX: usize = 8 * 1024;
+
+/// The delay after a failed request.
+const BACKOFF: Duration = Duration::from_millis(10);
 
 static ZEROS: [u8; CHUNK] = [0; CHUNK];
 
@@ -62,11 +65,14 @@ pub(crate) struct Shape {
     pub(crate) reconnects: bool,
 }
 
-/// The requests of one measurement. All succeeded.
+/// The requests of one measurement.
+#[derive(Default)]
 pub(crate) struct Measured {
-    /// Sorted.
+    /// Of those that succeeded, sorted.
     latencies: Vec<Duration>,
+    /// Until the last success, so that the wait for one timeout does not lower the rate.
     pub(crate) elapsed: Duration,
+    pub(crate) failed: u32,
 }
 
 impl Application {
@@ -135,44 +141,45 @@ async fn read_head(stream: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> 
 }
 
 impl Shape {
-    /// Sends requests to `target` for `duration`. Fails if any does.
+    /// Sends requests to `target` for `duration`. A connection on which one fails is replaced.
     pub(crate) fn run(self, target: impl Target, duration: Duration) -> anyhow::Result<Measured> {
-        runtime()?.block_on(async {
-            let warm = try_join_all((0..self.connections).map(|_| connect(target, 1))).await?;
+        Ok(runtime()?.block_on(async {
+            let warm = join_all((0..self.connections).map(|_| connect(target, 1))).await;
             let begun = Instant::now();
-            let each = warm.into_iter().zip(0..).map(|(stream, at)| self.drive(stream, at, target, begun + duration));
-            let mut latencies = try_join_all(each).await?.concat();
-            let elapsed = begun.elapsed();
-            ensure!(!latencies.is_empty(), "no request was sent");
-            latencies.sort_unstable();
-            Ok(Measured { latencies, elapsed })
-        })
+            let each = warm.into_iter().zip(0..).map(|(stream, at)| self.drive(stream, at, target, begun, duration));
+            Measured::total(join_all(each).await)
+        }))
     }
 
     async fn drive<T: Target>(
         self,
-        mut stream: T::Stream,
+        warm: anyhow::Result<T::Stream>,
         at: u32,
         target: T,
-        end: Instant,
-    ) -> anyhow::Result<Vec<Duration>> {
-        let (mut latencies, mut buffer) = (Vec::new(), vec![0; self.response_bytes.clamp(HEAD_MAX, CHUNK)]);
+        begun: Instant,
+        duration: Duration,
+    ) -> Measured {
+        let mut measured = Measured::default();
+        let mut open = measured.count_failure(warm).await;
+        let mut buffer = vec![0; self.response_bytes.clamp(HEAD_MAX, CHUNK)];
         // Paced connections take turns.
         let start = |interval: Duration| tokio::time::Instant::now() + interval * at / self.connections as u32;
         let mut ticks = self.interval.map(|interval| tokio::time::interval_at(start(interval), interval));
-        while Instant::now() < end {
+        while begun.elapsed() < duration {
             if let Some(ticks) = &mut ticks {
                 ticks.tick().await;
             }
             let sent = Instant::now();
-            if self.reconnects {
-                stream = connect(target, self.response_bytes).await?;
-            } else {
-                request(target, &mut stream, self.response_bytes, &mut buffer).await?;
+            let result = match open.as_mut().filter(|_| !self.reconnects) {
+                Some(stream) => request(target, stream, self.response_bytes, &mut buffer).await,
+                None => connect(target, self.response_bytes).await.map(|stream| open = Some(stream)),
+            };
+            match measured.count_failure(result).await {
+                Some(()) => measured.count_success(begun, sent),
+                None => open = None,
             }
-            latencies.push(sent.elapsed());
         }
-        Ok(latencies)
+        measured
     }
 }
 
@@ -184,7 +191,7 @@ pub(crate) fn open(address: SocketAddr, count: u32, bytes: usize) -> anyhow::Res
 
 /// A new connection that has fetched `bytes`.
 pub(crate) async fn connect<T: Target>(target: T, bytes: usize) -> anyhow::Result<T::Stream> {
-    let mut stream = target.dial().await?;
+    let mut stream = timeout(REQUEST_TIMEOUT, target.dial()).await.context("a connection timed out")??;
     request(target, &mut stream, bytes, &mut vec![0; bytes.clamp(HEAD_MAX, CHUNK)]).await?;
     Ok(stream)
 }
@@ -212,6 +219,35 @@ pub(crate) async fn request<T: Target>(
 }
 
 impl Measured {
+    pub(super) fn total(parts: Vec<Self>) -> Self {
+        let mut total = Self::default();
+        for part in parts {
+            total.latencies.extend(part.latencies);
+            total.elapsed = total.elapsed.max(part.elapsed);
+            total.failed += part.failed;
+        }
+        total.latencies.sort_unstable();
+        total
+    }
+
+    pub(super) fn count_success(&mut self, begun: Instant, sent: Instant) {
+        let now = Instant::now();
+        self.latencies.push(now - sent);
+        self.elapsed = now - begun;
+    }
+
+    /// Counts an error, prints the first, and backs off.
+    pub(super) async fn count_failure<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
+        if let Err(error) = &result {
+            if self.failed == 0 {
+                eprintln!("a request failed: {error:#}");
+            }
+            self.failed += 1;
+            tokio::time::sleep(BACKOFF).await;
+        }
+        result.ok()
+    }
+
     pub(crate) fn count(&self) -> f64 {
         self.latencies.len() as f64
     }
@@ -220,7 +256,25 @@ impl Measured {
         self.count() / self.elapsed.as_secs_f64()
     }
 
-    pub(crate) fn quantile(&self, share: f64) -> Duration {
-        self.latencies[((self.count() - 1.0) * share) as usize]
+    /// The latency in seconds; NaN if no request succeeded.
+    pub(crate) fn quantile(&self, share: f64) -> f64 {
+        self.latencies.get(((self.count() - 1.0) * share) as usize).map_or(f64::NAN, Duration::as_secs_f64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_requests_are_counted_and_the_load_goes_on() {
+        async fn respond_once(mut stream: TcpStream) -> anyhow::Result<()> {
+            read_head(&mut stream, &mut [0; HEAD_MAX]).await?;
+            Ok(stream.write_all(b"HTTP/1.1 200 OK\r\n\r\nx").await?)
+        }
+        let application = Application::start("127.0.0.1", respond_once).unwrap();
+        let shape = Shape { connections: 1, response_bytes: 1, interval: None, reconnects: false };
+        let measured = shape.run(application.address, Duration::from_secs(1)).unwrap();
+        assert!(measured.failed >= 1 && measured.count() >= 1.0, "{} failed", measured.failed);
     }
 }
