@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::callgrind::{Callgrind, START_LIMIT};
 
 /// Maximum instructions per request, outbound and inbound together.
-const BUDGET: u64 = 167_000;
+const BUDGET: u64 = 150_000;
 const WARM_UP: u64 = 100;
 const REQUESTS: u64 = 2_000;
 const APPLICATION_PORT: u16 = 20_080;

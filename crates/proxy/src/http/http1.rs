@@ -54,6 +54,19 @@ pub(super) fn poll_frame(
     }
 }
 
+/// Lets the other ready tasks run, once, before a message is written.
+///
+/// Under load the thread then parses and routes many messages in a row, and writes them in a row. That keeps the CPU's
+/// caches warm for each, and wakes the receiver less often. `tokio::task::yield_now` would also poll the sockets.
+pub(super) fn poll_yield(has_yielded: &mut bool, cx: &Context<'_>) -> Poll<()> {
+    if std::mem::replace(has_yielded, true) {
+        return Poll::Ready(());
+    }
+    // A task that wakes itself goes to the end of the queue.
+    cx.waker().wake_by_ref();
+    Poll::Pending
+}
+
 /// Removes the first `count` bytes of `input`. An emptied `input` lets go of its allocation.
 pub(super) fn take(input: &mut Bytes, count: usize) -> Bytes {
     if count == input.len() { std::mem::take(input) } else { input.split_to(count) }

@@ -222,6 +222,8 @@ pub(crate) fn for_hop(head: &mut Cow<'_, Parts>, hop: Hop, is_https: bool) -> Re
         uri.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| INVALID_HOST)?);
         head.uri = Uri::from_parts(uri).map_err(|_| INVALID_HOST)?;
         head.version = Version::HTTP_2;
+        // No request repeats it, so in HPACK's table it would only evict the headers that do repeat.
+        head.headers.get_mut(REQUEST_ID).into_iter().for_each(|id| id.set_sensitive(true));
         return Ok(());
     }
     if head.version == Version::HTTP_2 && head.headers.get_all(COOKIE).iter().nth(1).is_some() {

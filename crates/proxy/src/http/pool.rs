@@ -270,6 +270,13 @@ impl Connection {
     }
 }
 
+impl UpstreamBody {
+    /// Whether no data can follow, so that the body holds no memory.
+    pub(super) fn is_drained(&self) -> bool {
+        matches!(self, Self::Http2(body) if body.is_drained())
+    }
+}
+
 impl Body for UpstreamBody {
     type Data = Bytes;
     type Error = BodyError;

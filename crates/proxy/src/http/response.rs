@@ -245,7 +245,7 @@ impl ResponseBody {
     /// Tells the memory guard that more of the body may wait for the client. A stalled body is not polled, so the
     /// guard itself must be able to drop it.
     fn fall_behind(&mut self) {
-        if matches!(self.content, Content::Proxied(_)) {
+        if matches!(&self.content, Content::Proxied(proxied) if !proxied.incoming.is_drained()) {
             let shared = Arc::new(Mutex::new(self.take()));
             let (body, exchange) = (Arc::downgrade(&shared), Arc::downgrade(&self.exchange));
             let holder = Holder::register(move || {

@@ -1,7 +1,5 @@
 //! Header lines, as requests and responses share them.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use hyper::header::{EXPECT, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::Extensions;
@@ -9,10 +7,10 @@ use hyper::http::Extensions;
 /// The most header lines of a message.
 pub(super) const HEADERS_MAX: usize = 400;
 
-/// The names of a head that have capital letters, as they arrived, each followed by a colon. Some applications read
-/// names case-sensitively.
+/// The names of a head that have capital letters, as they arrived, each behind its length in two bytes. Some
+/// applications read names case-sensitively.
 #[derive(Clone)]
-pub(super) struct Spellings(Arc<[u8]>);
+pub(super) struct Spellings(Vec<u8>);
 
 /// A head whose parts can be shared. It lives as long as its exchange, so it is a copy that pins no body's buffer.
 pub(super) struct Shared {
@@ -40,17 +38,24 @@ impl Shared {
 impl Spellings {
     /// Returns a function that spells a name as it arrived. It is fastest for names in their original order.
     pub(super) fn speller<'a>(extensions: &'a Extensions) -> impl FnMut(&'a HeaderName) -> &'a [u8] {
-        let (all, mut next) = (extensions.get::<Self>().map_or(&[][..], |it| &it.0), 0);
+        let all = extensions.get::<Self>().map_or(&[][..], |it| &it.0);
+        let mut next = all;
         move |name| {
             let name = name.as_str().as_bytes();
-            let is_at = |at: &usize| {
-                all.get(at + name.len()) == Some(&b':') && all[*at..at + name.len()].eq_ignore_ascii_case(name)
+            let is_it = |(spelling, _): &(&[u8], &[u8])| spelling.eq_ignore_ascii_case(name);
+            let each = || std::iter::successors(Self::split(all), |(_, rest)| Self::split(rest));
+            let Some((spelling, rest)) = Self::split(next).filter(is_it).or_else(|| each().find(is_it)) else {
+                return name;
             };
-            let starts = (0..all.len()).filter(|at| *at == 0 || all[at - 1] == b':');
-            let Some(at) = std::iter::once(next).chain(starts).find(is_at) else { return name };
-            next = at + name.len() + 1;
-            &all[at..at + name.len()]
+            next = rest;
+            spelling
         }
+    }
+
+    /// The first name, and the rest.
+    fn split(names: &[u8]) -> Option<(&[u8], &[u8])> {
+        let (length, rest) = names.split_first_chunk()?;
+        rest.split_at_checked(u16::from_ne_bytes(*length).into())
     }
 }
 
@@ -66,14 +71,14 @@ pub(super) fn collect(
         let parsed = HeaderName::from_bytes(name.as_bytes()).ok()?;
         if parsed.as_str() != *name {
             spellings.reserve(if spellings.is_empty() { 16 * lines.len() } else { 0 });
+            spellings.extend_from_slice(&u16::try_from(name.len()).ok()?.to_ne_bytes());
             spellings.extend_from_slice(name.as_bytes());
-            spellings.push(b':');
         }
         let value = HeaderValue::from_maybe_shared(head.slice(value)).or_else(|_| unfold(value)).ok()?;
         headers.try_append(parsed, value).ok()?;
     }
     if let Some(extensions) = extensions.filter(|_| !spellings.is_empty()) {
-        extensions.insert(Spellings(spellings.into()));
+        extensions.insert(Spellings(spellings));
     }
     Some(headers)
 }
@@ -118,4 +123,19 @@ pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
 pub(super) fn is_persistent(lines: &[httparse::Header<'_>], is_http11: bool) -> bool {
     let has = |token| lines.iter().any(|it| it.name.eq_ignore_ascii_case("connection") && has_token(it.value, token));
     !has("close") && (is_http11 || has("keep-alive"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_spelled_as_they_arrived_in_any_order() {
+        let lines = ["X-AB", "host", "X-A", "x-A"].map(|name| httparse::Header { name, value: b"" });
+        let mut extensions = Extensions::new();
+        collect(&Shared::new(b"", 0), &lines, 0, Some(&mut extensions)).unwrap();
+        let names = ["x-a", "x-a", "host", "x-ab", "x-abc"].map(HeaderName::from_static);
+        let spelled = Vec::from_iter(names.iter().map(Spellings::speller(&extensions)));
+        assert_eq!(spelled, ["X-A", "x-A", "host", "X-AB", "x-abc"].map(str::as_bytes));
+    }
 }

@@ -17,8 +17,8 @@ use crate::http::target::{self, Original};
 const TARGET_MAX: usize = u16::MAX as usize - 1;
 /// The longest method or target of a refused head that the access log repeats.
 const REPEATED_MAX: usize = 400;
-/// The headers that a proxy adds to a request.
-const ADDED_HEADERS: usize = 2;
+/// The headers that a gateway adds to a request.
+const ADDED_HEADERS: usize = 6;
 
 pub(crate) const TOO_LARGE: Failure =
     Failure::HeadTooLarge("the request's head is too large; the limit is 60 KiB, or max_request_headers_kb");

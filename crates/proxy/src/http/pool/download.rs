@@ -65,6 +65,12 @@ impl Download {
         Self { queue: Arc::new(Mutex::new(queue)), remaining, filler: None, tasks: tasks.clone() }
     }
 
+    /// Whether the stream has ended and all its data has been taken. Trailers may remain.
+    pub(super) fn is_drained(&self) -> bool {
+        let queue = self.queue.lock();
+        queue.is_empty() && queue.end.is_some()
+    }
+
     /// Fills the queue while the reader waits for its client. Returns the handle that ends the task.
     fn spawn_filler(&self) -> oneshot::Sender<Infallible> {
         let (queue, (handle, mut dropped)) = (Arc::downgrade(&self.queue), oneshot::channel());

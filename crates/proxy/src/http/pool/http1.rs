@@ -78,7 +78,9 @@ impl Http1 {
             }
         }
         let (mut has_read, mut searched) = (false, 0);
+        let mut has_yielded = false;
         let ResponseHead { parts, framing, is_persistent, keep_alive } = poll_fn(|cx| {
+            ready!(http1::poll_yield(&mut has_yielded, cx));
             loop {
                 let sent = self.poll_send(cx);
                 let received = self.poll_head(head.method == Method::HEAD, &mut searched, cx);

@@ -59,6 +59,8 @@ struct Upload {
     body: RequestBody,
     /// Data that waits for the window.
     data: Option<Bytes>,
+    /// Whether any data has gone to the stream.
+    has_begun: bool,
     /// What the body yielded after `data`.
     next: Option<Polled>,
     /// Gets a value when the response is complete, and closes without one when it is abandoned.
@@ -120,7 +122,8 @@ impl Http2 {
         let (mut response, stream) = opened.map_err(|error| SendError::new(SendErrorKind::Unprocessed, error))?;
         let mut completion = None;
         if !body.is_end_stream() {
-            let mut upload = Upload { stream, body, data: None, next: None, response: None, stalled: None };
+            let mut upload =
+                Upload { stream, body, data: None, has_begun: false, next: None, response: None, stalled: None };
             // A body that has already arrived needs no task.
             if poll_fn(|cx| Poll::Ready(upload.poll(cx).is_pending())).await {
                 // Many HTTP/2 servers send no 100, and each can reset an upload that it rejects.
@@ -164,7 +167,9 @@ impl Upload {
             return Poll::Ready(Err(Reason::CANCEL));
         }
         while self.stream.poll_reset(cx).is_pending() {
-            if self.data.is_some() && self.stream.capacity() == 0 {
+            // A new stream has no window until its connection has run. h2 queues a small body, which so leaves with the head.
+            let needs_window = self.data.as_ref().is_some_and(|data| self.has_begun || data.len() > JOINED_MAX);
+            if needs_window && self.stream.capacity() == 0 {
                 if self.body.poll_interrupted(cx).is_ready() {
                     return Poll::Ready(Err(Reason::CANCEL));
                 }
@@ -174,6 +179,7 @@ impl Upload {
                 }
             }
             if let Some(data) = self.data.take() {
+                self.has_begun = true;
                 let is_last = self.next.is_none() && self.body.is_end_stream();
                 if self.stream.send_data(data, is_last).is_err() || is_last {
                     break;

@@ -42,6 +42,23 @@ const SYMBOLS: [&[u8]; 15] = [
     b"<`{",
 ];
 
+/// For each byte that begins with a complete code, its symbol and length. The others have the length 0.
+const SHORT_CODES: [(u8, u8); 256] = {
+    let mut table = [(0, 0); 256];
+    let mut byte = 0;
+    let mut length = 1;
+    while length <= 8 {
+        let symbols = SYMBOLS[length - 1];
+        let first = byte;
+        while (byte - first) >> (8 - length) < symbols.len() {
+            table[byte] = (symbols[(byte - first) >> (8 - length)], length as u8);
+            byte += 1;
+        }
+        length += 1;
+    }
+    table
+};
+
 /// Follows the frames of one connection.
 pub(super) struct PseudoHeaders {
     /// The bytes up to the next frame.
@@ -161,6 +178,34 @@ fn decode((is_huffman, bytes): (bool, &[u8])) -> Option<Cow<'_, [u8]>> {
     if !is_huffman {
         return Some(bytes.into());
     }
+    decode_short_codes(bytes).or_else(|| decode_by_bit(bytes)).map(Cow::Owned)
+}
+
+/// Decodes a string whose codes all have at most 8 bits, as those of letters, digits and the usual punctuation do.
+fn decode_short_codes(bytes: &[u8]) -> Option<Vec<u8>> {
+    let mut decoded = Vec::with_capacity(bytes.len() * 8 / 5);
+    let mut bytes = bytes.iter();
+    // The next `count` bits are its highest. Ones follow them, as in the padding.
+    let mut window = u16::MAX;
+    let mut count = 0;
+    loop {
+        if count < 8
+            && let Some(byte) = bytes.next()
+        {
+            window ^= u16::from(!byte) << (8 - count);
+            count += 8;
+        }
+        let (symbol, length) = SHORT_CODES[usize::from(window >> 8)];
+        if length == 0 || length > count {
+            return (count < 8 && window == u16::MAX).then_some(decoded);
+        }
+        decoded.push(symbol);
+        window = !(!window << length);
+        count -= length;
+    }
+}
+
+fn decode_by_bit(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut decoded = Vec::with_capacity(bytes.len() * 8 / 5);
     // The bits of the current symbol, their number, and the first code of that length.
     let (mut code, mut length, mut first) = (0, 0, 0);
@@ -174,7 +219,7 @@ fn decode((is_huffman, bytes): (bool, &[u8])) -> Option<Cow<'_, [u8]>> {
             first = (first + symbols.len()) << 1;
         }
     }
-    (length < 8 && code == (1 << length) - 1).then_some(decoded.into())
+    (length < 8 && code == (1 << length) - 1).then_some(decoded)
 }
 
 fn write_string(out: &mut Vec<u8>, value: &[u8]) {
@@ -203,6 +248,19 @@ mod tests {
             let bytes = data_encoding::HEXLOWER.decode(hex.as_bytes()).unwrap();
             assert_eq!(decode((true, &bytes)).unwrap(), text.as_bytes());
         }
+    }
+
+    #[test]
+    fn both_decoders_agree_on_every_string_of_two_bytes_and_its_extensions() {
+        let mut agreed = 0;
+        for [first, second] in (0..=u16::MAX).map(u16::to_be_bytes) {
+            for bytes in [&[first, second][..], &[first, second, first ^ second, 0x7f]] {
+                let Some(decoded) = decode_short_codes(bytes) else { continue };
+                assert_eq!(Some(decoded), decode_by_bit(bytes), "{bytes:x?}");
+                agreed += 1;
+            }
+        }
+        assert!(agreed > 10_000, "{agreed}");
     }
 
     #[test]

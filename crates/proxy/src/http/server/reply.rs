@@ -106,6 +106,7 @@ impl<'a> Reply<'a> {
         let (head, body) = response.into_parts();
         let mut message = Some((head, body.size_hint().exact()));
         let (mut body, mut is_complete) = (Some(body), false);
+        let mut has_yielded = false;
         poll_fn(|cx| {
             if let Some((head, length)) = message.take() {
                 self.head(head, length, cx);
@@ -115,9 +116,12 @@ impl<'a> Reply<'a> {
                     Some(body) if !is_complete => self.poll_fill(body, cx),
                     _ => Poll::Ready(Ok(true)),
                 };
+                if matches!(filled, Poll::Ready(Ok(true))) {
+                    is_complete = true;
+                    ready!(http1::poll_yield(&mut has_yielded, cx));
+                }
                 let flushed = self.poll_flush(&mut self.io.lock(), cx)?;
                 let filled = filled?;
-                is_complete = filled == Poll::Ready(true);
                 if is_complete {
                     // This records the exchange, which can wait until the client has its response.
                     body = None;
