@@ -99,6 +99,10 @@ async fn upgrade_under_writes(release: Release) {
         nothing_is_lost([&servers[upgraded]], &acknowledged).await;
         // An old leader of a new follower, a new leader of an old follower, and then three new servers.
         compare_states_at(&servers[[2, 0, 1][upgraded]]).await;
+        // The history begins once the last server has it.
+        let page = servers[0].client().get_json::<Value>("/v1/changes", &[("kind", "kv")]).await;
+        let has_changes = page.as_ref().is_ok_and(|(page, _)| page["Changes"][0].is_object());
+        assert_eq!(has_changes, upgraded == 2, "{page:?}");
     }
     assert_eq!(writers.journal.failures(), Vec::<String>::new());
     let acknowledged = writers.stop().await;

@@ -211,7 +211,10 @@ async fn vault_issues_and_renews_under_traffic_and_may_stop() {
         .until(ISSUER, |it| it["NotAfter"].as_str() > Some(""))
         .await;
 
-    cluster.processes.last_mut().expect("Vault").kill().expect("it stops");
+    let server = cluster.processes.last_mut().expect("Vault");
+    server.kill().expect("it stops");
+    // Until it has exited, its port still accepts connections.
+    server.wait().expect("it exits");
     assert!(company.shell(host, "lictor connect ca renew").expect_err("Vault is down").contains("connecting"));
     // consul#14898: a server starts without it.
     cluster.agent.kill();
