@@ -3,6 +3,7 @@
 //! Tools and builds go to a cache outside the checkout: `$LICTOR_CACHE`, else `$XDG_CACHE_HOME/lictor`, else
 //! `~/.cache/lictor`. A level that cannot run on this machine is reported as not run; with `CI` set, it fails.
 
+mod bench;
 mod demo;
 mod executables;
 mod focused;
@@ -57,6 +58,8 @@ enum Command {
     Levels,
     /// Writes the image, the chart, the install manifest and the binary tarball to `dist/`.
     Package(PackageOptions),
+    /// Runs every benchmark on the binary of `package`, and writes the results into the docs. Needs Linux and root.
+    Bench(bench::BenchOptions),
     /// Writes unoptimised images of Lictor and the sample to `dist/`, reusing the build of `cargo run`.
     Images,
     /// Starts a Kubernetes cluster on this machine, with Lictor and the sample shop. Needs Linux and root.
@@ -99,6 +102,7 @@ fn run(command: Command) -> Result<bool> {
             package::write(&workspace, &options, &workspace.root.join("dist"))?;
             Ok(true)
         }
+        Command::Bench(options) => bench::run_steps(&Workspace::locate()?, &options).map(|()| true),
         Command::Images => package::quickstart::write(&Workspace::locate()?).map(|_| true),
         Command::Demo { stop: false } => demo::start(&Workspace::locate()?).map(|()| true),
         Command::Demo { stop: true } => demo::stop(&Workspace::locate()?).map(|()| true),

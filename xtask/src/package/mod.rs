@@ -18,6 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
 use self::archive::Archive;
+pub(crate) use self::archive::sha256;
 use self::binary::Cross;
 use self::oci::{Contents, Layer, Reference};
 use crate::process;
@@ -104,6 +105,11 @@ pub(crate) fn write(workspace: &Workspace, options: &PackageOptions, directory: 
     }
     let path = |extension: &str| directory.join(format!("{native}.{extension}"));
     Ok(Artifacts { image: path("oci.tar"), tarball: path("tar.gz") })
+}
+
+/// Builds the binary that [`write`] packages by default, and returns its path.
+pub(crate) fn native_binary(workspace: &Workspace) -> Result<PathBuf> {
+    binary::build(workspace, PROFILE, None)
 }
 
 /// Returns the binaries to package, the one for this machine first.

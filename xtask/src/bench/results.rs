@@ -1,0 +1,142 @@
+//! Copies results from the Markdown tables that `lictor-bench` prints into those of the docs.
+//!
+//! A table of the docs selects its results by the first cell of each row, and by its header.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+
+/// Precedes a table whose cells are filled in.
+const RESULTS: &str = "<!-- results of `cargo xtask bench` -->";
+/// Precedes a table whose rows are replaced by those that miss their target.
+const MISSED_ROWS: &str = "<!-- missed targets of `cargo xtask bench` -->";
+const MISSED: &str = "**missed**";
+const NONE: &str = "–";
+
+/// The rows of all tables of a run, in order.
+pub(super) struct Results(Vec<Row>);
+
+struct Row {
+    label: String,
+    /// By header.
+    cells: BTreeMap<String, String>,
+}
+
+impl Results {
+    pub(super) fn parse(output: &str) -> Self {
+        let mut rows = Vec::new();
+        let mut header = None;
+        for line in output.lines().filter(|line| !line.starts_with("|-")) {
+            match (cells(line), &header) {
+                (None, _) => header = None,
+                (first, None) => header = first,
+                (Some(row), Some(header)) => {
+                    let cells = header.iter().zip(&row).map(|(name, cell)| (name.to_string(), cell.to_string()));
+                    rows.push(Row { label: row[0].to_owned(), cells: cells.collect() });
+                }
+            }
+        }
+        Self(rows)
+    }
+
+    /// `document` with the results in each of its marked tables.
+    pub(super) fn fill(&self, document: &str) -> Result<String> {
+        let mut filled = String::new();
+        let mut lines = document.lines().peekable();
+        while let Some(line) = lines.next() {
+            filled.extend([line, "\n"]);
+            if line != RESULTS && line != MISSED_ROWS {
+                continue;
+            }
+            let table =
+                Vec::from_iter(std::iter::from_fn(|| lines.next_if(|it| it.starts_with('|'))).filter_map(cells));
+            ensure!(table.len() >= 2, "no table follows {line}");
+            let rows = if line == RESULTS { self.select(&table[0], &table[2..])? } else { self.missed() };
+            filled += &format!("| {} |\n{}|\n", table[0].join(" | "), "|---".repeat(table[0].len()));
+            filled.extend(rows.iter().map(|row| format!("| {} |\n", row.join(" | "))));
+        }
+        Ok(filled)
+    }
+
+    /// The ratios of the rows that have a target and that `document` shows, in its order.
+    pub(super) fn ratios_in<'a>(&self, document: &'a str) -> Vec<(&'a str, f64)> {
+        let labels = document.lines().filter_map(|line| Some(cells(line)?[0]));
+        let has_target = |label: &&str| self.cell(label, "target").is_some_and(|target| target != NONE);
+        let ratio = |label| Some((label, self.cell(label, "times better")?.parse().ok()?));
+        labels.filter(has_target).filter_map(ratio).collect()
+    }
+
+    fn select<'a>(&'a self, header: &[&str], rows: &[Vec<&'a str>]) -> Result<Vec<Vec<&'a str>>> {
+        for column in &header[1..] {
+            ensure!(rows.iter().any(|row| self.cell(row[0], column).is_some()), "no result has the column {column:?}");
+        }
+        let select = |label: &'a str| {
+            let cells = Vec::from_iter(header[1..].iter().map(|column| self.cell(label, column)));
+            ensure!(cells.iter().any(Option::is_some), "no result has the row {label:?}");
+            Ok([label].into_iter().chain(cells.into_iter().map(|cell| cell.unwrap_or(NONE))).collect())
+        };
+        rows.iter().map(|row| select(row[0])).collect()
+    }
+
+    /// Each label with its target, once.
+    fn missed(&self) -> Vec<Vec<&str>> {
+        let mut rows = Vec::new();
+        for row in self.0.iter().filter(|row| row.cells.values().any(|cell| cell.contains(MISSED))) {
+            let row = vec![&*row.label, row.cells.get("target").map_or(NONE, String::as_str)];
+            if !rows.contains(&row) {
+                rows.push(row);
+            }
+        }
+        rows
+    }
+
+    fn cell(&self, label: &str, column: &str) -> Option<&str> {
+        let cell = self.0.iter().filter(|row| row.label == label).find_map(|row| row.cells.get(column))?;
+        Some(cell.trim_end_matches(MISSED).trim_end())
+    }
+}
+
+/// The cells of a line, if it is of a table. There is at least one.
+fn cells(line: &str) -> Option<Vec<&str>> {
+    Some(line.strip_prefix('|')?.strip_suffix('|')?.split('|').map(str::trim).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OUTPUT: &str = "\
+| what | Lictor | times better | target | met |
+|---|---|---|---|---|
+| put | 9/s | 0.90 | 8 | **missed** |
+| get | 7/s | 2.00 | – | – |
+progress
+| what | 50 pods | target |
+|---|---|---|
+| start | 3 s **missed** | 2 |
+";
+
+    #[test]
+    fn marked_tables_are_filled_and_the_rest_stays() {
+        let results = Results::parse(OUTPUT);
+        let page = |selected: &str, missed: &str| {
+            format!(
+                "| put | 1 |\n\n{RESULTS}\n|  | Lictor | 50 pods |\n|---|---|---|\n{selected}\nprose\n\
+                 {MISSED_ROWS}\n| what | target |\n|---|---|\n{missed}"
+            )
+        };
+        let filled = results.fill(&page("| start |\n| get | old | old |\n", "| old | 1 |\n")).unwrap();
+        assert_eq!(filled, page("| start | – | 3 s |\n| get | 7/s | – |\n", "| put | 8 |\n| start | 2 |\n"));
+        assert_eq!(results.ratios_in("| get |\n| put |\n| start |"), [("put", 0.9)]);
+    }
+
+    #[test]
+    fn unknown_row_or_column_is_an_error() {
+        for (table, cause) in
+            [("| | Lictor |\n|-|\n| put |\n| puts |", "\"puts\""), ("| | ours |\n|-|\n| put |", "\"ours\"")]
+        {
+            let error = Results::parse(OUTPUT).fill(&format!("{RESULTS}\n{table}")).unwrap_err();
+            assert!(error.to_string().contains(cause), "{error}");
+        }
+    }
+}
