@@ -107,7 +107,7 @@ pub(crate) fn write(workspace: &Workspace, options: &PackageOptions, directory: 
     Ok(Artifacts { image: path("oci.tar"), tarball: path("tar.gz") })
 }
 
-/// Builds the binary that [`write`] packages by default, and returns its path.
+/// Builds the binary that [`write()`] packages by default, and returns its path.
 pub(crate) fn native_binary(workspace: &Workspace) -> Result<PathBuf> {
     binary::build(workspace, PROFILE, None)
 }
