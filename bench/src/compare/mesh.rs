@@ -1,5 +1,5 @@
-//! What a large mesh needs of its servers: certificates, logins, churn of a large service, and snapshots of a large
-//! state. Logins, churn and snapshots each get three fresh servers, with no other system running.
+//! What a large mesh needs of its servers: certificates, churn of a large service, and snapshots of a large
+//! state. Churn and snapshots each get three fresh servers, with no other system running.
 
 mod churn;
 mod sidecars;
@@ -14,9 +14,6 @@ use churn::Client;
 /// The sizes of these rows.
 #[derive(Args, Clone, Copy)]
 pub(crate) struct Sizes {
-    /// Sidecars that log in at once.
-    #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    sidecars: u32,
     /// Instances of the service that changes 100 times a second.
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     instances: u64,
@@ -34,8 +31,7 @@ pub(crate) struct Sizes {
 /// Measures the selected rows of this setting. A failure only blanks its own rows.
 pub(crate) fn run(comparison: &mut Comparison<'_>) {
     type Measure = fn(&mut Comparison<'_>) -> anyhow::Result<()>;
-    let measurements: [(&[&'static str], System, Measure); 5] = [
-        (&["logins"], System::Ours, sidecars::run),
+    let measurements: [(&[&'static str], System, Measure); 4] = [
         (&Client::Http.rows(), System::Ours, |it| churn::run(it, System::Ours, Client::Http)),
         (&Client::Http.rows(), System::Consul, |it| churn::run(it, System::Consul, Client::Http)),
         (&Client::Sidecar.rows(), System::Ours, |it| churn::run(it, System::Ours, Client::Sidecar)),

@@ -128,7 +128,6 @@ pub(crate) const ROWS: &[Row] = &[
         Target::ShareOfConsul(0.25),
         Cluster,
     ),
-    row("logins", "sidecars that log in at once: time to the last", Seconds, Target::None, Mesh),
     row("churn", "100 changes/s, HTTP watchers: servers' CPU, share of one core", Percent, Target::None, Mesh),
     row("churn-interval", "100 changes/s, HTTP watchers: interval between responses", Seconds, Target::None, Mesh),
     row("sidecar-churn", "100 changes/s, sidecars: servers' CPU, share of one core", Percent, Target::None, Mesh),

@@ -2,20 +2,16 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use lictor_identity::{Roots, RpcMaterial, RpcTrust, Tls, TlsTransport};
 use lictor_rpc::enrollment::{Proof, Session};
 use lictor_runtime::{Resolver, Rng, SystemClock, SystemRng};
-use tokio::task::JoinSet;
 
 use crate::agents::{eventually, get};
-use crate::compare::Comparison;
-use crate::compare::results::Sample;
-use crate::compare::systems::{Group, System};
-use crate::connection::{once, runtime};
+use crate::compare::systems::Group;
+use crate::connection::once;
 
 /// Timeout for all logins.
 pub(super) const LOGIN_LIMIT: Duration = Duration::from_secs(90);
@@ -31,7 +27,6 @@ pub(super) struct Sidecars {
     trust: Arc<RpcTrust>,
     resolver: Resolver,
     join_token: String,
-    attempts: Arc<AtomicU64>,
 }
 
 impl Sidecars {
@@ -47,22 +42,18 @@ impl Sidecars {
             trust: Arc::new(RpcTrust::new(Roots::from_pem(&ca)?, "dc1", "consul")?),
             resolver: Resolver::from_system(),
             join_token: token["SecretID"].as_str().context("a join token without a secret")?.to_owned(),
-            attempts: Arc::default(),
         })
     }
 
     /// A sidecar with a new node name, which has not logged in yet.
     pub(super) fn session(&self, number: u32) -> anyhow::Result<Session> {
         let material = RpcMaterial::new(Tls::new(Arc::new(SystemClock)), Arc::clone(&self.trust), None);
-        let (servers, attempts, node_id) = (self.servers.clone(), Arc::clone(&self.attempts), SystemRng.uuid());
+        let servers = self.servers.clone();
+        let node_id = SystemRng.uuid();
         Ok(Session {
             transport: Arc::new(self.transport(&material, number)),
             material,
-            // Called once per attempt.
-            servers: Box::new(move || {
-                attempts.fetch_add(1, Ordering::Relaxed);
-                servers.clone()
-            }),
+            servers: Box::new(move || servers.clone()),
             proof: Proof::Secret(self.join_token.clone()),
             kept: None,
             node: format!("pod-{node_id}").parse()?,
@@ -78,31 +69,4 @@ impl Sidecars {
     pub(super) fn transport(&self, material: &Arc<RpcMaterial>, number: u32) -> TlsTransport {
         TlsTransport::dialling(Arc::clone(material), self.resolver.clone()).with_source(source_address(number))
     }
-}
-
-/// Measures the time until all sidecars have their token and agent certificate.
-pub(super) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
-    let plan = comparison.plan;
-    let group = comparison.start(System::Ours)?;
-    let (sidecars, count) = (Sidecars::of(&group)?, plan.sizes.sidecars);
-    for _ in 0..plan.rounds {
-        let sessions = (0..count).map(|number| sidecars.session(number)).collect::<anyhow::Result<Vec<_>>>()?;
-        let (before, begun) = (group.cpu_time()?, Instant::now());
-        runtime()?.block_on(async {
-            let login = async |session: Session| drop(session.login().await);
-            let all: JoinSet<()> = sessions.into_iter().map(login).collect();
-            let ended = tokio::time::timeout(LOGIN_LIMIT, all.join_all()).await;
-            ended.with_context(|| format!("not all sidecars logged in within {LOGIN_LIMIT:?}"))
-        })?;
-        let (taken, cpu) = (begun.elapsed(), group.cpu_time()?.saturating_sub(before));
-        let errors = sidecars.attempts.swap(0, Ordering::Relaxed) - u64::from(count);
-        let sample = Sample {
-            cost: Some(cpu.as_secs_f64() * 1e6 / f64::from(count)),
-            errors,
-            first_error: (errors > 0).then(|| "an attempt failed, and the sidecar retried".to_owned()),
-            ..Sample::of(taken.as_secs_f64())
-        };
-        comparison.add("logins", System::Ours, sample);
-    }
-    Ok(())
 }
