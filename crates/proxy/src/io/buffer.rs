@@ -141,6 +141,8 @@ mod tests {
             let Poll::Ready(Ok(buffer)) = polled else { panic!("a slice is ready") };
             buffer
         };
+        // An earlier test may have run on this thread.
+        SPARE.with_borrow_mut(Vec::clear);
         drop(read(LARGE - 1));
         assert!(read(GROWN).bytes().len() <= LARGE);
         // Other tests may hold the rations for a while.
