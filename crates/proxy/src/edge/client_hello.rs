@@ -190,13 +190,15 @@ mod tests {
     /// A backend must receive exactly what the client has sent.
     #[test]
     fn fuzz_retained_bytes_are_a_prefix_of_the_input() {
-        let seeds = vec![hello("a.example", 0, None), hello("b.example", 250, Some(64))];
+        // The seeds are in the corpus: a new ClientHello has random bytes, and its extensions in a random order.
+        let seeds = Vec::new();
         let words: &[&[u8]] = &[b"\x16\x03\x01", b"\x00\x00", b"\xff\xff", b"\x14\x03\x03\x00\x01\x01", b"."];
         Target { name: "client-hello", seeds, words, cases: 2000 }.run(|bytes| match read_in_pieces(bytes, 700) {
             Ok(read) => {
                 assert!(bytes.starts_with(&read.bytes) && read.bytes.len() <= BYTES_MAX);
                 assert_eq!(read_in_pieces(&read.bytes, 4096).unwrap().server_name(), read.server_name());
-                let name = read.server_name.clone();
+                // rustls drops a trailing dot here; listeners and routes drop it when they match the name.
+                let name = read.server_name().map(|it| it.strip_suffix('.').unwrap_or(it).to_owned());
                 let of_rustls =
                     read.accept().ok().and_then(|it| it.client_hello().server_name().map(str::to_ascii_lowercase));
                 assert!(of_rustls.is_none() || of_rustls == name, "{of_rustls:?} is read as {name:?}");
