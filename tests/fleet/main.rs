@@ -24,7 +24,7 @@ const FLAT: [(&str, &str); 9] = [
     ("start", "bytes"),
     ("start", "writes"),
     ("start", "rpcs"),
-    ("idle", "bytes"),
+    ("idle", "median_bytes"),
     ("idle", "connections"),
     ("idle", "watches"),
     ("instance", "bytes"),

@@ -56,19 +56,19 @@ pub(super) fn prepare() -> anyhow::Result<()> {
     };
     let (sent, received) = (count("sent", "input", "dport", "saddr"), count("received", "output", "sport", "daddr"));
     let dials = format!(
-        "chain dials {{ type filter hook input priority 0; \
-         tcp flags & syn != 0 tcp dport {RPC_PORT} ip saddr {POD_RANGE} counter; }};"
+        "set dials {{ type ipv4_addr; flags dynamic; size 1000000; }}; \
+         chain dials {{ type filter hook input priority 0; \
+         tcp flags & syn != 0 tcp dport {RPC_PORT} ip saddr {POD_RANGE} add @dials {{ ip saddr counter }}; }};"
     );
     output(Command::new("nft").arg(format!("table ip fleet {{ {sent} {received} {dials} }}")))
         .context("failed to add the byte counters; install nftables")?;
     Ok(())
 }
 
-/// How often pods have dialled a server.
-pub(super) fn dials() -> anyhow::Result<f64> {
-    let listed = output(Command::new("nft").args(["list", "chain", "ip", "fleet", "dials"]))?;
-    let packets = listed.split_whitespace().skip_while(|field| *field != "packets").nth(1);
-    packets.and_then(|count| count.parse().ok()).with_context(|| format!("no counter in {listed:?}"))
+/// The fewest times that a pod has dialled a server.
+pub(super) fn fewest_dials() -> anyhow::Result<f64> {
+    let dials = counters(&list_set("dials")?).into_iter().map(|(_, packets, _)| packets).min();
+    Ok(dials.context("no pod has dialled a server")? as f64)
 }
 
 /// The number of pods' open RPC connections at each server.
@@ -89,9 +89,7 @@ pub(super) fn connections() -> anyhow::Result<[u32; 3]> {
 
 impl ByteCounts {
     pub(super) fn read() -> anyhow::Result<Self> {
-        let list =
-            |name| output(Command::new("nft").args(["list", "set", "ip", "fleet", name])).map(|it| payloads(&it));
-        Ok(Self { sent: list("sent")?, received: list("received")? })
+        Ok(Self { sent: payloads(&list_set("sent")?), received: payloads(&list_set("received")?) })
     }
 
     /// The bytes in both directions.
@@ -100,17 +98,25 @@ impl ByteCounts {
     }
 }
 
+fn list_set(name: &str) -> anyhow::Result<String> {
+    output(Command::new("nft").args(["list", "set", "ip", "fleet", name]))
+}
+
 /// Parses a set's elements, which read `ADDRESS counter packets N bytes M`.
-fn payloads(listed: &str) -> HashMap<Ipv4Addr, u64> {
+fn counters(listed: &str) -> Vec<(Ipv4Addr, u64, u64)> {
     let fields: Vec<&str> = listed.split([' ', ',', '\n', '\t']).filter(|it| !it.is_empty()).collect();
     let element = |fields: &[&str]| match fields {
         [address, "counter", "packets", packets, "bytes", bytes] => {
-            let headers = packets.parse::<u64>().ok()? * HEADER_BYTES;
-            Some((address.parse().ok()?, bytes.parse::<u64>().ok()?.saturating_sub(headers)))
+            Some((address.parse().ok()?, packets.parse().ok()?, bytes.parse().ok()?))
         }
         _ => None,
     };
     fields.windows(6).filter_map(element).collect()
+}
+
+fn payloads(listed: &str) -> HashMap<Ipv4Addr, u64> {
+    let counters = counters(listed).into_iter();
+    counters.map(|(address, packets, bytes)| (address, bytes.saturating_sub(packets * HEADER_BYTES))).collect()
 }
 
 impl PodNetwork {

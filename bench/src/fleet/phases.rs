@@ -71,8 +71,8 @@ pub(super) struct Fleet {
     empty_memory: f64,
     /// Measured by the phase `idle`.
     idle: Option<Rates>,
-    /// Measured by the phase `start`.
-    totals_after_start: Option<Totals>,
+    /// Measured by the phase `start`, with its end.
+    totals_after_start: Option<(Totals, Instant)>,
     /// The action of the wildcard intention.
     is_allowed: bool,
     next_pod: u32,
@@ -82,8 +82,10 @@ pub(super) struct Fleet {
 #[derive(Clone, Copy, Default)]
 struct Rates {
     cores: f64,
-    /// Of one sidecar.
+    /// Of an average sidecar.
     bytes: f64,
+    /// Leaves out the few sidecars that move to another server, each with a handshake.
+    median_bytes: f64,
     reads: f64,
 }
 

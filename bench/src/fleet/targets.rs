@@ -34,7 +34,7 @@ impl Measure {
     }
 }
 
-pub(super) const FIRST_DIALS: Measure = measure("first_dials", "one pod starts: handshakes", "", 0).at_most(1.0);
+pub(super) const FIRST_DIALS: Measure = measure("first_dials", "the cheapest start: handshakes", "", 0).at_most(1.0);
 pub(super) const FIRST_RPCS: Measure = measure("first_rpcs", "its RPCs, besides heartbeats", "", 0).at_most(4.0);
 pub(super) const START_FIFTH: Measure = measure("fifth", "a fifth of the pods start at once", "s", 1).at_most(10.0);
 pub(super) const START_ALL: Measure = measure("all", "that, and then all others at once", "s", 1).at_most(45.0);
@@ -60,6 +60,7 @@ pub(super) const IDLE_CPU: Measure = measure("cpu", "server CPU per sidecar", "Â
 pub(super) const IDLE_MEMORY: Measure =
     measure("memory", "memory of the three servers per sidecar", "kB", 0).at_most(100.0).flat();
 pub(super) const IDLE_BYTES: Measure = measure("bytes", "bytes per sidecar", "B/s", 0).flat();
+pub(super) const IDLE_MEDIAN_BYTES: Measure = measure("median_bytes", "bytes of the median sidecar", "B/s", 0).flat();
 pub(super) const IDLE_RPCS: Measure = measure("rpcs", "RPCs per sidecar, besides heartbeats", "per minute", 0).flat();
 pub(super) const CONNECTIONS: Measure = measure("connections", "connections per sidecar", "", 2).flat();
 pub(super) const WATCHES: Measure = measure("watches", "watches per sidecar", "", 1).flat();

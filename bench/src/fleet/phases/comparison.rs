@@ -1,9 +1,11 @@
 //! Compares each sidecar process with the simulated pods of its service, which have the same upstreams and intentions.
 
+use std::time::Duration;
+
 use anyhow::Context;
 
 use super::{Fleet, mean};
-use crate::fleet::network::ByteCounts;
+use crate::fleet::network::{ByteCounts, SERVERS};
 use crate::fleet::report::Row;
 use crate::fleet::targets::{self, Measure};
 
@@ -28,7 +30,9 @@ impl Totals {
 impl Fleet {
     pub(super) fn comparison(&mut self, rows: &mut Vec<Row>) -> anyhow::Result<()> {
         if !self.real.is_empty() {
-            let before = self.totals_after_start.context("the phase start has failed")?;
+            let (before, started) = self.totals_after_start.context("the phase start has failed")?;
+            // That sync costs as much as all changes so far, so either all compared pods must have made it or none.
+            std::thread::sleep(first_sync_limit(self.mesh.pods).saturating_sub(started.elapsed()));
             rows.extend(self.totals()?.0.compare(&before, [targets::REAL_BYTES, targets::REAL_RPCS]));
         }
         Ok(())
@@ -57,4 +61,11 @@ impl Fleet {
         }
         Ok(totals)
     }
+}
+
+/// The time after its start by which a sidecar has read its node back, at a random moment of its anti-entropy interval.
+/// That interval is a minute for 128 members, and a minute longer for each doubling.
+fn first_sync_limit(pods: u32) -> Duration {
+    let members = pods + SERVERS.len() as u32;
+    Duration::from_secs(55) * (members.div_ceil(128).next_power_of_two().ilog2() + 1)
 }

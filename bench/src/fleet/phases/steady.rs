@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use lictor_rpc::forward::KEEPALIVE_INTERVAL;
 use lictor_types::traffic::{Direction, Edge, REPORT_INTERVAL};
 
 use super::{Fleet, Rates, bytes_between, mean};
@@ -23,6 +24,8 @@ const LATENCY_MICROS: [u64; 6] = [400, 800, 1500, 3000, 9000, 40_000];
 
 impl Fleet {
     pub(super) fn idle(&mut self, rows: &mut Vec<Row>) -> anyhow::Result<()> {
+        // The response to each sidecar's next heartbeat still has news of the start.
+        std::thread::sleep(KEEPALIVE_INTERVAL);
         let (pods, count) = (self.all_pods(), f64::from(self.mesh.pods));
         let rpcs = || pods.iter().map(|pod| pod.sidecar.rpcs()).sum::<u64>() as f64 / pods.len() as f64;
         let (rpcs_before, began) = (rpcs(), Instant::now());
@@ -34,6 +37,7 @@ impl Fleet {
             targets::IDLE_CPU.is(idle.cores * 1e6 / count),
             targets::IDLE_MEMORY.is((self.servers.memory()?.iter().sum::<f64>() - self.empty_memory) / count / 1e3),
             targets::IDLE_BYTES.is(idle.bytes),
+            targets::IDLE_MEDIAN_BYTES.is(idle.median_bytes),
             targets::IDLE_RPCS.is(rpcs_per_minute),
             targets::CONNECTIONS.is(f64::from(network::connections()?.iter().sum::<u32>()) / count),
         ]);
@@ -119,12 +123,15 @@ impl Fleet {
     /// What the servers and each of `pods` use while `act` runs.
     fn rates(&self, pods: &[Arc<SimulatedPod>], act: impl FnOnce()) -> anyhow::Result<Rates> {
         let (counters, counted_at) = (servers::counters()?, Instant::now());
-        let (bytes, bytes_at, cpu) = (ByteCounts::read()?, Instant::now(), self.cpu()?);
+        // Reading the counts takes a while, and as long at both ends.
+        let bytes_at = Instant::now();
+        let (bytes, cpu) = (ByteCounts::read()?, self.cpu()?);
         act();
         let cores = self.cpu()?.server_cores_since(&cpu);
-        let bytes = mean(&bytes_between(&bytes, &ByteCounts::read()?, pods)) / bytes_at.elapsed().as_secs_f64();
+        let seconds = bytes_at.elapsed().as_secs_f64();
+        let bytes = bytes_between(&bytes, &ByteCounts::read()?, pods);
         let reads = (servers::counters()?.reads - counters.reads) / counted_at.elapsed().as_secs_f64();
-        Ok(Rates { cores, bytes, reads })
+        Ok(Rates { cores, bytes: mean(&bytes) / seconds, median_bytes: median(bytes) / seconds, reads })
     }
 }
 
