@@ -89,9 +89,9 @@ fn scenario(east: &Harness, west: &Harness) -> Outcome {
             "peering-token-east",
         ])?;
     }
-    for selector in [OPERATOR_SELECTOR, SERVER_SELECTOR] {
-        east.kubectl(&["delete", "pods", "-n", SYSTEM, "-l", selector, "--wait=false"])?;
-    }
+    east.kubectl(&["delete", "pods", "-n", SYSTEM, "-l", OPERATOR_SELECTOR, "--wait=false"])?;
+    // This waits, because the peer would otherwise reconnect to a server that is about to stop.
+    east.run(seconds(120), &["kubectl", "delete", "pods", "-n", SYSTEM, "-l", SERVER_SELECTOR])?;
     link.set_cut(false)?;
     has_condition(west, DIALER, "Active", "True")?;
     has_condition(west, DIALER, "Synced", "SecretError")?;

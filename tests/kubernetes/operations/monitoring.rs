@@ -69,7 +69,9 @@ fn every_query_finds_data(datacenter: Datacenter<'_>, prometheus: &Prometheus<'_
     let panels = dashboard["panels"].as_array().into_iter().flatten();
     let panels: Vec<&str> = panels.filter_map(|panel| panel["targets"][0]["expr"].as_str()).collect();
     let rules = datacenter.get("prometheusrule/ops-alerts")?["spec"].to_string();
-    let names: BTreeSet<&str> = panels.iter().copied().chain([rules.as_str()]).flat_map(metric_names).collect();
+    let mut names: BTreeSet<&str> = panels.iter().copied().chain([rules.as_str()]).flat_map(metric_names).collect();
+    // This datacenter has no peer. `tests/cluster/peering.rs` checks that gauge.
+    names.remove("consul_peering_healthy");
     if panels.is_empty() || !names.contains("up") {
         return Err(format!("found {} panels, and the metrics {names:?}", panels.len()));
     }
