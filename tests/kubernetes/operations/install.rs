@@ -149,10 +149,10 @@ pub(crate) fn rbac_is_minimal(fixture: &Fixture) -> Outcome {
     let mut granted = BTreeSet::new();
     for role in ["lictor-datacenters", "lictor-secrets"] {
         let role = harness.kubectl_json(&["get", "clusterrole", role])?;
-        // This cluster has no cert-manager.
-        for rule in
-            role["rules"].as_array().into_iter().flatten().filter(|rule| rule["apiGroups"][0] != "cert-manager.io")
-        {
+        // Other suites have cert-manager and node agents.
+        let is_needed =
+            |rule: &&Value| rule["apiGroups"][0] != "cert-manager.io" && rule["resources"] != json!(["daemonsets"]);
+        for rule in role["rules"].as_array().into_iter().flatten().filter(is_needed) {
             for resource in texts(&rule["resources"]) {
                 granted.extend(texts(&rule["verbs"]).iter().map(|verb| format!("{verb} {resource}")));
             }

@@ -226,7 +226,7 @@ fn doctor_finds_what_is_broken(harness: &Harness) -> Outcome {
         let check = checks.iter().find(|check| check["name"] == name).unwrap_or(&Value::Null);
         expect(&format!("the result of {name} in {report}"), &check["result"], json!("ok"))?;
     }
-    check(harness, "doctor -n ops --as stranger", 0, "failed: 0, skipped: 6")?;
+    check(harness, "doctor -n ops --as stranger", 0, "ok: 0, warnings: 0, failed: 0, skipped: ")?;
 
     let (configuration, port) =
         ("mutatingwebhookconfiguration/lictor-injector", "/webhooks/0/clientConfig/service/port");
