@@ -168,7 +168,6 @@ impl<'a> Run<'a> {
 
     /// Fails unless every chosen test has run and passed.
     fn check(&self, harness: &Harness) -> Outcome {
-        forget_certificates(harness)?;
         let (log, suite) = (harness.write(&format!("conformance-{}.log", self.name), "")?, upstream::suite()?);
         let arguments = self.arguments(harness)?;
         let mut command = vec!["sh", "-c", r#"exec "$@" >"$0" 2>&1"#, &log, &suite];
@@ -218,18 +217,4 @@ fn claimed_features(harness: &Harness) -> Outcome<Vec<String>> {
         let features = status["supportedFeatures"].as_array().ok_or_else(|| format!("its status is {status}"))?;
         Ok(features.iter().filter_map(|feature| feature["name"].as_str().map(String::from)).collect())
     })
-}
-
-/// Each run issues new certificates, and a backend reads its own only at its start. The kubelet caches a Secret
-/// while any pod mounts it, so the pods must be gone before the suite creates them again.
-fn forget_certificates(harness: &Harness) -> Outcome {
-    let backends = "app in (tls-backend,tls-backend-2,tcp-backend)";
-    let namespaces = harness.kubectl(&["get", "namespaces", "-o", "name"])?;
-    for namespace in NAMESPACES.into_iter().filter(|name| namespaces.contains(name)) {
-        let secrets = ["tls-checks-certificate", "tls-passthrough-checks-certificate"];
-        harness.kubectl(&[&["delete", "secrets", "-n", namespace, "--ignore-not-found"][..], &secrets].concat())?;
-        let delete = ["kubectl", "delete", "deployments", "-n", namespace, "-l", backends, "--cascade=foreground"];
-        harness.run(seconds(120), &delete)?;
-    }
-    Ok(())
 }
