@@ -130,7 +130,8 @@ pub(crate) fn fleet(context: &Context) -> Result<Outcome> {
     }
     let mut command = system_test_with_releases(context, "fleet")?;
     command.env("LICTOR_BENCH_BINARY", context.workspace.target_directory().join("debug/lictor-bench"));
-    libtest::run(&mut command, test_threads(context)).map(Outcome::Tested)
+    // The earlier releases are unoptimised: beside them, the large fleet would not start in time.
+    serially(&mut command)
 }
 
 pub(crate) fn clients(context: &Context) -> Result<Outcome> {
