@@ -31,7 +31,7 @@ impl Fleet {
     pub(super) fn comparison(&mut self, rows: &mut Vec<Row>) -> anyhow::Result<()> {
         if !self.real.is_empty() {
             let (before, started) = self.totals_after_start.context("the phase start has failed")?;
-            // That sync costs as much as all changes so far, so either all compared pods must have made it or none.
+            // A pod's first anti-entropy sync costs half as much as all changes so far, so all must have made it.
             std::thread::sleep(first_sync_limit(self.mesh.pods).saturating_sub(started.elapsed()));
             rows.extend(self.totals()?.0.compare(&before, [targets::REAL_BYTES, targets::REAL_RPCS]));
         }
