@@ -13,6 +13,7 @@ use crate::workspace::Workspace;
 const ACTIONLINT_VERSION: &str = "1.7.12";
 const CARGO_DENY_VERSION: &str = "0.19.0";
 const HELM_VERSION: &str = "4.2.0";
+const OTEL_TUI_VERSION: &str = "0.7.1";
 const SHELLCHECK_VERSION: &str = "0.11.0";
 
 /// Keeps the levels that run side by side from installing at the same time.
@@ -100,6 +101,11 @@ pub(crate) fn actionlint(workspace: &Workspace) -> Result<PathBuf> {
     install.current_dir(&workspace.cache).env("GOBIN", compiled.with_file_name(""));
     run(install.args(["install", &format!("github.com/rhysd/actionlint/cmd/actionlint@v{ACTIONLINT_VERSION}")]))?;
     Ok(compiled)
+}
+
+/// Returns the directory of conda-forge's otel-tui, if that can be installed.
+pub(crate) fn otel_tui(workspace: &Workspace) -> Option<PathBuf> {
+    conda_forge(workspace, "otel-tui", OTEL_TUI_VERSION, "otel-tui")?.parent().map(Path::to_path_buf)
 }
 
 /// Installs a requirements file into the virtual environment `home`.

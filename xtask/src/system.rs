@@ -174,12 +174,11 @@ fn executable(context: &Context, target: &str) -> Result<Executable> {
 pub(crate) fn system_test(context: &Context, target: &str) -> Result<Command> {
     let workspace = &context.workspace;
     // `kube golang` installs Go here if the machine has none.
-    let mut path = vec![workspace.cache.join("kube/golang/go/bin")];
-    path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
+    let path = process::path_with(workspace.cache.join("kube/golang/go/bin"))?;
     let binaries = workspace.target_directory().join("debug");
     let mut command = executable(context, target)?.command();
     context.set_environment(&mut command);
-    command.env("PATH", std::env::join_paths(path)?);
+    command.env("PATH", path);
     command.env("LICTOR_BINARY", binaries.join("lictor")).env("SAMPLE_BINARY", binaries.join("sample"));
     command.arg("--nocapture").args(&context.options.only);
     Ok(command)

@@ -37,9 +37,13 @@ fn rustdoc(context: &Context) -> Command {
 
 pub(crate) fn tests(context: &Context) -> Result<Outcome> {
     run(context.in_background(context.cargo_test()).args(&context.unit_targets).arg("--no-run"))?;
+    let mut command = context.cargo_test();
+    // Without a collector, the proxy's test of it reports itself as not run.
+    if let Some(collector) = context.options.full.then(|| install::otel_tui(&context.workspace)).flatten() {
+        command.env("PATH", process::path_with(collector)?);
+    }
     // Some unit tests have real timeouts, which the lowest priority would exceed.
     let _timed = lanes::timed();
-    let mut command = context.cargo_test();
     command.args(&context.unit_targets).args(["--", "--skip", FUZZ_FILTER]);
     libtest::run(&mut command, libtest::cores()).map(Outcome::Tested)
 }
