@@ -4,6 +4,7 @@ mod calls;
 mod changes;
 mod comparison;
 mod lifecycle;
+mod nodes;
 mod restarts;
 mod steady;
 

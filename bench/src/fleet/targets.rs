@@ -82,6 +82,8 @@ pub(super) const INSTANCE_P99: Measure = measure("p99", "the change reaches call
 
 pub(super) const ROLL_TIME: Measure = measure("time", "all callers have exactly the new instances after", "s", 1);
 pub(super) const ROLL_BYTES: Measure = measure("bytes", "further bytes per caller and replaced pod", "B", 0).flat();
+pub(super) const ROLL_NODES: Measure =
+    Measure { what: "nodes of replaced pods that are left in the catalog", ..STOP_NODES };
 pub(super) const DENY: Measure = measure("deny", "a wildcard deny reaches every sidecar", "s", 2).at_most(1.0);
 pub(super) const DENY_BYTES: Measure = measure("deny_bytes", "its bytes per sidecar", "B", 0).flat();
 

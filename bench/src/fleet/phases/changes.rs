@@ -81,6 +81,7 @@ impl Fleet {
         let after = ByteCounts::read()?;
         let [of_callers, of_others] = [callers, others].map(|pods| mean(&bytes_between(&before, &after, &pods)));
         rows.push(targets::ROLL_BYTES.is((of_callers - of_others) / pairs.len() as f64));
+        rows.push(targets::ROLL_NODES.is(self.running_nodes().left_behind()? as f64));
         let (allowed, written) = self.set_wildcard(true, &self.all_pods())?;
         allowed.wait(written, self.limit);
         self.settle(written)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use serde_json::json;
 
 use super::comparison::Totals;
@@ -87,10 +87,7 @@ impl Fleet {
         rows.push(targets::STOP_TIME.took(&stops.wait(began, self.limit), 100));
         self.settle(Instant::now())?;
         rows.push(targets::STOP_WRITES.is((servers::counters()?.writes - counters.writes) / pods.len() as f64));
-        let nodes = servers::get("/v1/catalog/nodes")?;
-        let nodes = nodes.as_array().context("the nodes are not a list")?.iter();
-        let of_pods = nodes.filter(|node| node["Meta"]["pod-uid"].is_string()).count();
-        rows.push(targets::STOP_NODES.is(of_pods.saturating_sub(self.real.len()) as f64));
+        rows.push(targets::STOP_NODES.is(self.running_nodes().left_behind()? as f64));
         self.call_between_processes(rows)
     }
 

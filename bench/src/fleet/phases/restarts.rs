@@ -1,6 +1,5 @@
 //! The phases that disturb the servers: `leader`, `rolling-restart` and `full-restart`.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -25,13 +24,14 @@ impl Fleet {
         rows: &mut Vec<Row>,
     ) -> anyhow::Result<()> {
         let pods = self.all_pods();
+        let running = self.running_nodes();
         let failures_before = self.servers.failures()?;
         let calls = self.begin_calls()?;
         let before = ByteCounts::read()?;
         let disturbed = disturb(self)?;
         let (intention, _) = self.set_wildcard(!self.is_allowed, &pods)?;
         let (instance, _) = self.set_instance_health(false)?;
-        let mut failed = failed_nodes()?;
+        let mut failed = running.failed()?;
         let mut current = intention.wait(disturbed, self.limit);
         current.merge(instance.wait(disturbed, self.limit));
         rows.push(targets::CURRENT.took(&current, 100));
@@ -43,7 +43,7 @@ impl Fleet {
 
         let mut even_since = None;
         let share = loop {
-            failed.extend(failed_nodes()?);
+            failed.extend(running.failed()?);
             let (share, elapsed) = (fullest_share()?, disturbed.elapsed());
             even_since = (Some(share) <= targets::SHARE.target).then(|| even_since.unwrap_or(elapsed));
             if elapsed >= self.limit || even_since.is_some() && elapsed >= FAILURE_DELAY {
@@ -94,12 +94,4 @@ fn fullest_share() -> anyhow::Result<f64> {
     let streams = servers::metric_of_each("consul_rpc_streams")?;
     let counts = if mean(&streams) > 0.0 { streams } else { network::connections()?.map(f64::from).into() };
     Ok(counts.iter().copied().fold(0.0, f64::max) / mean(&counts).max(f64::MIN_POSITIVE))
-}
-
-/// The names of the nodes that are marked failed now.
-fn failed_nodes() -> anyhow::Result<BTreeSet<String>> {
-    let checks = servers::get("/v1/health/state/critical")?;
-    let checks = checks.as_array().into_iter().flatten().filter(|check| check["CheckID"] == "serfHealth");
-    let nodes = checks.filter_map(|check| check["Node"].as_str());
-    Ok(nodes.filter(|node| !node.starts_with("server-")).map(str::to_owned).collect())
 }
