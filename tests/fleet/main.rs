@@ -46,9 +46,10 @@ const WITHIN_TARGET: [(&str, &str); 11] = [
     ("stop", "passed_calls"),
 ];
 /// Those of the further phases of a full run.
-const WITHIN_TARGET_FULL: [(&str, &str); 12] = [
+const WITHIN_TARGET_FULL: [(&str, &str); 13] = [
     ("churn", "bystander"),
     ("comparison", "bytes"),
+    ("comparison", "left_out"),
     ("traffic", "lost_edges"),
     ("leader", "share"),
     ("leader", "failed_nodes"),

@@ -29,7 +29,7 @@ use super::servers::{self, Servers};
 use super::simulated::{SimulatedPod, Simulation};
 use super::usage::{CpuTimes, Summary};
 use crate::agents::{Process, eventually};
-use comparison::Totals;
+use comparison::Costs;
 
 /// A caller that only the wildcard intention matches.
 const STRANGER: &str = "spiffe://00000000-0000-4000-8000-000000000000.consul/ns/default/dc/dc1/svc/stranger";
@@ -48,7 +48,7 @@ pub(super) enum Phase {
     Instance,
     Roll,
     Config,
-    /// Compares the sidecar processes with simulated ones over the phases so far.
+    /// Compares the sidecar processes with simulated ones over the four phases before it.
     Comparison,
     Traffic,
     Leader,
@@ -72,8 +72,8 @@ pub(super) struct Fleet {
     empty_memory: f64,
     /// Measured by the phase `idle`.
     idle: Option<Rates>,
-    /// Measured by the phase `start`, with its end.
-    totals_after_start: Option<(Totals, Instant)>,
+    /// One per phase that `comparison` covers.
+    change_costs: Vec<Costs>,
     /// The action of the wildcard intention.
     is_allowed: bool,
     next_pod: u32,
@@ -99,10 +99,17 @@ impl Phase {
         };
         let is_selected = |phase: &Self| match phase {
             Self::Start => true,
-            Self::Idle => [Self::Idle, Self::Churn, Self::Config, Self::Traffic].into_iter().any(is_named),
+            Self::Idle => {
+                [Self::Idle, Self::Churn, Self::Config, Self::Comparison, Self::Traffic].into_iter().any(is_named)
+            }
+            _ if phase.is_compared() => is_named(*phase) || is_named(Self::Comparison),
             _ => is_named(*phase),
         };
         Self::value_variants().iter().copied().filter(is_selected).collect()
+    }
+
+    fn is_compared(self) -> bool {
+        matches!(self, Self::Churn | Self::Instance | Self::Roll | Self::Config)
     }
 }
 
@@ -141,7 +148,7 @@ impl Fleet {
             limit: Duration::from_secs(flags.limit),
             empty_memory,
             idle: None,
-            totals_after_start: None,
+            change_costs: Vec::new(),
             is_allowed: true,
             next_pod: mesh.pods,
         })
@@ -153,7 +160,10 @@ impl Fleet {
         for phase in phases {
             let name = phase.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default();
             let mut rows = Vec::new();
-            let usage = self.measure(*phase, &mut rows);
+            let usage = match phase.is_compared() && phases.contains(&Phase::Comparison) {
+                true => self.measure_for_comparison(*phase, &mut rows),
+                false => self.measure(*phase, &mut rows),
+            };
             report.phase(&name, &rows, &usage)?;
             failed.extend(usage.is_err().then_some(name));
         }
@@ -184,6 +194,14 @@ impl Fleet {
         }?;
         self.still_runs()?;
         Summary::since(&before, &self.servers, &self.publisher)
+    }
+
+    fn measure_for_comparison(&mut self, phase: Phase, rows: &mut Vec<Row>) -> anyhow::Result<Summary> {
+        let (_, before) = self.costs()?;
+        let usage = self.measure(phase, rows)?;
+        let (after, _) = self.costs()?;
+        self.change_costs.push(after.since(&before));
+        Ok(usage)
     }
 
     fn still_runs(&mut self) -> anyhow::Result<()> {
@@ -291,6 +309,7 @@ mod tests {
     fn selection_keeps_the_order_and_adds_what_a_phase_needs() {
         assert_eq!(Phase::select(&[Phase::Stop, Phase::Roll], false), [Phase::Start, Phase::Roll, Phase::Stop]);
         assert_eq!(Phase::select(&[Phase::Start], true), [Phase::Start, Phase::Idle, Phase::Traffic]);
+        assert!(Phase::select(&[Phase::Comparison], false).contains(&Phase::Roll));
         assert!(!Phase::select(&[], false).contains(&Phase::Traffic));
     }
 }

@@ -48,9 +48,10 @@ pub(super) const CPU_PER_POD: Measure = measure("cpu", "server CPU per pod", "ms
 
 pub(super) const REAL_BYTES: Measure =
     measure("bytes", "bytes of sidecar processes differ from simulated ones by", "%", 0).at_most(10.0);
-pub(super) const REAL_RPCS: Measure = measure("rpcs", "their RPCs differ by", "%", 0).at_most(10.0);
+pub(super) const REAL_LEFT_OUT: Measure =
+    measure("left_out", "measurements that an RPC has disturbed", "%", 0).at_most(50.0);
 pub(super) const REAL_START_BYTES: Measure = Measure { key: "real_bytes", ..REAL_BYTES };
-pub(super) const REAL_START_RPCS: Measure = Measure { key: "real_rpcs", ..REAL_RPCS };
+pub(super) const REAL_START_RPCS: Measure = measure("real_rpcs", "their RPCs differ by", "%", 0).at_most(10.0);
 pub(super) const REAL_CALLS: Measure =
     measure("failed_calls", "allowed calls between sidecar processes that fail", "", 0).at_most(0.0);
 pub(super) const REAL_DENIALS: Measure = measure("passed_calls", "denied calls that pass", "", 0).at_most(0.0);

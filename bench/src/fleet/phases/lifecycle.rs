@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use serde_json::json;
 
-use super::comparison::Totals;
 use super::{Fleet, bytes_between, mean, write_intentions};
 use crate::agents::eventually;
 use crate::fleet::arrivals::{Arrivals, Expected};
@@ -70,9 +69,7 @@ impl Fleet {
         ]);
         applications?;
         if !self.real.is_empty() {
-            let (before, after) = self.totals()?;
-            rows.extend(before.compare(&Totals::default(), [targets::REAL_START_BYTES, targets::REAL_START_RPCS]));
-            self.totals_after_start = Some((after, Instant::now()));
+            rows.extend(self.costs()?.0.compare_starts());
         }
         Ok(())
     }
