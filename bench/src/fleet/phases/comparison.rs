@@ -52,8 +52,9 @@ impl Fleet {
     pub(super) fn comparison(&self, rows: &mut Vec<Row>) -> anyhow::Result<()> {
         if !self.real.is_empty() {
             ensure!(!self.change_costs.is_empty(), "every phase with a change has failed");
-            let [bytes, left_out] = compare_changes(&self.change_costs);
-            rows.extend([targets::REAL_BYTES.is(bytes), targets::REAL_LEFT_OUT.is(left_out)]);
+            let (bytes, left_out) = compare_changes(&self.change_costs);
+            rows.extend(bytes.map(|it| targets::REAL_BYTES.is(it)));
+            rows.push(targets::REAL_LEFT_OUT.is(left_out));
         }
         Ok(())
     }
@@ -79,15 +80,16 @@ impl Fleet {
     }
 }
 
-/// By how many percent the processes' bytes differ, and how many percent of their measurements are left out.
+/// By how many percent the processes' bytes differ, if any were compared, and how many percent of their measurements
+/// are left out.
 ///
 /// In its first minutes, a sidecar reads its node back and writes its checks' deferred output, at random times. Each of
 /// these RPCs costs as much as a phase's changes, so a pod counts only in the phases in which it makes none.
-fn compare_changes(phases: &[Costs]) -> [f64; 2] {
+fn compare_changes(phases: &[Costs]) -> (Option<f64>, f64) {
     let without_rpcs = |cost: Cost| (cost.rpcs == 0.0).then_some(cost.bytes);
     let pairs: Vec<_> = phases.iter().flat_map(|costs| costs.pairs(without_rpcs)).collect();
     let left_out = pairs.iter().filter(|pair| pair.is_none()).count() as f64 / pairs.len() as f64;
-    [deviation(pairs.into_iter().flatten()), left_out * 100.0]
+    ((left_out < 1.0).then(|| deviation(pairs.into_iter().flatten())), left_out * 100.0)
 }
 
 /// By how many percent the sum of the first values differs from that of the second.
@@ -110,6 +112,11 @@ mod tests {
     fn pod_counts_only_in_phases_without_an_rpc() {
         let simulated_pod_syncs = phase([(1250.0, 0.0), (1000.0, 0.0), (3500.0, 2.0)]);
         let process_syncs = phase([(3500.0, 2.0), (1000.0, 0.0), (1000.0, 0.0)]);
-        assert_eq!(compare_changes(&[simulated_pod_syncs, process_syncs]).map(|it| it as u32), [25, 50]);
+        assert_eq!(compare_changes(&[simulated_pod_syncs, process_syncs]), (Some(25.0), 50.0));
+    }
+
+    #[test]
+    fn process_that_always_polls_has_no_result() {
+        assert_eq!(compare_changes(&[phase([(9000.0, 5.0), (1000.0, 0.0), (1000.0, 0.0)])]), (None, 100.0));
     }
 }
