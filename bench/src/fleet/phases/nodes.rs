@@ -24,7 +24,12 @@ impl Fleet {
 impl RunningNodes {
     /// Those that are marked failed now.
     pub(super) fn failed(&self) -> anyhow::Result<BTreeSet<String>> {
-        self.failed_in(&servers::get("/v1/health/state/critical")?)
+        Ok(self.failed_in(&critical_checks()?)?.0)
+    }
+
+    /// Whether the servers have yet to mark the node of a stopped pod failed.
+    pub(super) fn is_failure_pending(&self) -> anyhow::Result<bool> {
+        Ok(self.left_behind()? > self.failed_in(&critical_checks()?)?.1.len())
     }
 
     /// The number of nodes in the catalog whose pod has stopped.
@@ -32,10 +37,11 @@ impl RunningNodes {
         self.left_behind_in(&servers::get("/v1/catalog/nodes")?)
     }
 
-    fn failed_in(&self, critical_checks: &Value) -> anyhow::Result<BTreeSet<String>> {
+    /// The failed nodes of running pods, and all other failed nodes.
+    fn failed_in(&self, critical_checks: &Value) -> anyhow::Result<(BTreeSet<String>, BTreeSet<String>)> {
         let checks = critical_checks.as_array().context("the checks are not a list")?.iter();
         let nodes = checks.filter(|check| check["CheckID"] == "serfHealth").filter_map(|check| check["Node"].as_str());
-        Ok(nodes.filter(|node| self.0.contains(*node)).map(str::to_owned).collect())
+        Ok(nodes.map(str::to_owned).partition(|node| self.0.contains(node)))
     }
 
     fn left_behind_in(&self, nodes: &Value) -> anyhow::Result<usize> {
@@ -43,6 +49,10 @@ impl RunningNodes {
         let of_pods = nodes.filter(|node| node["Meta"]["pod-uid"].is_string()).filter_map(|node| node["Node"].as_str());
         Ok(of_pods.filter(|node| !self.0.contains(*node)).count())
     }
+}
+
+fn critical_checks() -> anyhow::Result<Value> {
+    servers::get("/v1/health/state/critical")
 }
 
 #[cfg(test)]
@@ -59,7 +69,7 @@ mod tests {
             { "Node": "unready", "CheckID": "service:web" },
             { "Node": "stopped", "CheckID": "serfHealth" },
         ]);
-        assert_eq!(running.failed_in(&checks).unwrap(), ["silent".to_owned()].into());
+        assert_eq!(running.failed_in(&checks).unwrap(), (["silent".to_owned()].into(), ["stopped".to_owned()].into()));
         let nodes = json!([
             { "Node": "server-1", "Meta": {} },
             { "Node": "silent", "Meta": { "pod-uid": "1" } },

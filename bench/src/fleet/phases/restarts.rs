@@ -25,6 +25,11 @@ impl Fleet {
     ) -> anyhow::Result<()> {
         let pods = self.all_pods();
         let running = self.running_nodes();
+        // The servers' counter would attribute the late failure of a replaced pod to this disturbance.
+        let deadline = Instant::now() + self.limit;
+        while running.is_failure_pending()? && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+        }
         let failures_before = self.servers.failures()?;
         let calls = self.begin_calls()?;
         let before = ByteCounts::read()?;
