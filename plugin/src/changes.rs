@@ -137,6 +137,7 @@ fn text(change: &Change) -> String {
 pub(crate) fn actor(actor: &Actor) -> String {
     let token = actor.accessor_id.as_ref().filter(|id| *id != actor.name()).map(|id| format!("token {id}"));
     let details = [
+        actor.subject.as_ref().map(|subject| format!("subject {subject:?}")),
         token,
         actor.source_address.map(|it| format!("from {it}")),
         actor.agent.as_ref().map(|it| format!("through {it}")),

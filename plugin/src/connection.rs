@@ -1,7 +1,6 @@
 //! The Kubernetes client, from kubectl's flags and the kubeconfig.
 
 mod kubeconfig;
-mod proxy;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,12 +13,12 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use kube::client::{Body, ConfigExt};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
+use lictor_client::forward_proxy::{self, Proxy, port};
 use lictor_runtime::Resolver;
 use lictor_runtime::transport::Boxed;
 use tokio::net::TcpStream;
 use tower::{BoxError, ServiceBuilder};
 
-use self::proxy::Proxy;
 use crate::{Error, Note, Result};
 
 /// The flags of every verb.
@@ -88,8 +87,12 @@ impl KubeFlags {
             credentials.impersonate = Some(user.clone());
             credentials.impersonate_groups = Some(self.as_group.clone());
         }
-        let proxy_url = proxy_url.or_else(|| proxy::from_environment(&config.cluster_url, |name| env::var(name).ok()));
-        let proxy = proxy_url.as_deref().map(Proxy::parse).transpose()?.flatten();
+
+        let variable = |name: &str| env::var(name).ok();
+        let proxy_url = proxy_url.or_else(|| forward_proxy::from_environment(&config.cluster_url, variable));
+        let invalid = |error| Error::new(format!("{error}: check proxy-url and HTTPS_PROXY"));
+        let proxy = proxy_url.as_deref().map(Proxy::parse).transpose().map_err(invalid)?.flatten();
+        let proxy = proxy.filter(|proxy| proxy.address.scheme_str() == Some("http"));
         if proxy_url.is_some() && proxy.is_none() {
             note("warning: only http:// and socks5:// proxies are supported; connecting to the API server directly");
         }
@@ -122,7 +125,7 @@ fn build(config: Config, proxy: Option<Proxy>) -> Result<Client, kube::Error> {
     let resolver = Resolver::from_system();
     let dialer = tower::service_fn(move |uri: Uri| -> Boxed<'static, _> {
         match proxy.clone() {
-            Some(proxy) => Box::pin(proxy.connect(resolver.clone(), uri)),
+            Some(proxy) => Box::pin(dial_through(resolver.clone(), proxy, uri)),
             None => Box::pin(dial(resolver.clone(), uri, "the API server")),
         }
     });
@@ -146,8 +149,12 @@ async fn dial(resolver: Resolver, uri: Uri, peer: &'static str) -> io::Result<To
     Ok(TokioIo::new(stream))
 }
 
-fn port(uri: &Uri) -> u16 {
-    uri.port_u16().unwrap_or(if uri.scheme_str() == Some("http") { 80 } else { 443 })
+async fn dial_through(resolver: Resolver, proxy: Proxy, server: Uri) -> io::Result<TokioIo<TcpStream>> {
+    let name = proxy.address.authority().map(ToString::to_string).unwrap_or_default();
+    let failed = |cause: String| io::Error::other(format!("cannot reach the API server through {name}: {cause}"));
+
+    let stream = dial(resolver, proxy.address.clone(), "the proxy").await.map_err(|error| failed(error.to_string()))?;
+    proxy.tunnel(stream, server).await.map_err(failed)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! `doctor`: checks the installation, each datacenter, its pods, the policy resources and the gateways.
 
 mod audit;
+mod auth_methods;
 mod cilium;
 mod conditions;
 mod exposure;
@@ -64,6 +65,7 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
         add("settings", settings::check(cluster, datacenter).await);
         add("catalog", pods::catalog(cluster, datacenter).await);
         add("exposure", exposure::check(cluster, datacenter).await);
+        add("auth-methods", auth_methods::check(cluster, datacenter).await);
         add("policies", Ok(policies::of_peers(datacenter)));
         add("cilium", cilium::check(cluster, datacenter).await);
     }

@@ -60,7 +60,14 @@ impl ServerDatacenter {
         read_row(&self.seal, &mut set.row)?;
         match &mut set.row {
             AclRow::Token(token) => self.prepare_token(token, set.create, lifetime)?,
-            AclRow::BindingRule(rule) => check_binding(&self.published.load(), rule)?,
+            AclRow::BindingRule(rule) => {
+                check_binding(&self.published.load(), rule)?;
+                // The state store rejects an unknown method.
+                if let Ok(method) = self.unsealed_method(&rule.auth_method) {
+                    let invalid = |cause| format!("Invalid Binding Rule: Selector is invalid: {cause}");
+                    login::check_mapped(&method, &rule.selector).map_err(|cause| ApiError::failed(invalid(cause)))?;
+                }
+            }
             AclRow::Policy(policy) => {
                 if let Some(first) = rules::warnings(&policy.rules).map_err(ApiError::failed)?.first() {
                     tracing::warn!(policy = %policy.name, first, "ACL policy has words without effect");

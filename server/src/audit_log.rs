@@ -10,6 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_rpc::origin;
 use lictor_state::Author;
 use lictor_types::command::Effect;
 use lictor_types::error::ErrorKind;
@@ -48,12 +49,21 @@ impl ServerDatacenter {
         self.log_event(&self.audit_log.logins, || json!({ "Type": "login", "Actor": author.actor }));
     }
 
+    /// Logs `error` if it denies a login. `user` is whom the auth method has verified, if it got that far.
+    pub(crate) fn log_denied_login(&self, user: Option<Author>, error: &ApiError) {
+        self.log_denial_of(|| user.unwrap_or_else(|| Author::at(origin::current())), "login", error);
+    }
+
     /// Logs `error` if it denies a request.
     pub(crate) fn log_denial(&self, credential: &Credential, request: &str, error: &ApiError) {
+        self.log_denial_of(|| self.caller(credential), request, error);
+    }
+
+    fn log_denial_of(&self, author: impl FnOnce() -> Author, request: &str, error: &ApiError) {
         if error.kind == ErrorKind::Forbidden {
             self.log_event(&self.audit_log.denials, || {
                 let error = format!("{:.512}", error.text);
-                json!({ "Type": "denial", "Request": request, "Error": error, "Actor": self.caller(credential).actor })
+                json!({ "Type": "denial", "Request": request, "Error": error, "Actor": author().actor })
             });
         }
     }

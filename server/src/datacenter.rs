@@ -520,8 +520,12 @@ impl ServerDatacenter {
 
     /// Runs an operation here or at the leader, without the relay.
     async fn operate_direct(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
-        let request =
-            if matches!(operation, Operation::Login(_) | Operation::AclLogin(_)) { "login" } else { "operation" };
+        let request = match operation {
+            // The leader logs a denial, because only it knows the user.
+            Operation::AclLogin(_) => return self.operate_with_retries(credential, operation).await,
+            Operation::Login(_) => "login",
+            _ => "operation",
+        };
         self.operate_with_retries(credential, operation)
             .await
             .inspect_err(|error| self.log_denial(credential, request, error))

@@ -39,6 +39,7 @@ mod recovery;
 mod relay;
 mod released_data;
 mod scaling;
+mod sign_on;
 mod snapshot;
 mod startup_errors;
 mod sync_error;

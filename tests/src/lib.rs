@@ -17,6 +17,7 @@ pub mod relay;
 pub mod released;
 pub mod size;
 pub mod skip;
+pub mod stub;
 pub mod tools;
 pub mod vault;
 

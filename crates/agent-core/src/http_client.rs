@@ -1,5 +1,7 @@
 //! One-shot HTTP client for external services, such as the Kubernetes API server and JWKS endpoints. A request that
 //! carries a secret must use HTTPS, unless it is sent with `exchange`.
+//!
+//! `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` apply to `get` and `exchange`. The Kubernetes API is always dialed directly.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -8,11 +10,13 @@ use std::sync::Arc;
 use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
+use hyper_util::rt::TokioIo;
+use lictor_client::forward_proxy::{self, Proxy};
 use lictor_client::one_shot::{self, TlsError};
 use lictor_identity::files::authority_files;
 use lictor_identity::trust;
 use lictor_runtime::Resolver;
-use lictor_runtime::transport::Stream;
+use lictor_runtime::transport::{Boxed, Stream};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
@@ -21,9 +25,31 @@ use rustls::{ClientConfig, RootCertStore};
 const REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The most redirects that [`get`] follows.
 const REDIRECTS_MAX: usize = 10;
+const INVALID_REQUEST: &str = "the URL or a header has an invalid character";
 
 /// A TLS configuration, and the server name unless it is the host.
 type Tls<'a> = (Arc<ClientConfig>, &'a str);
+
+/// How to reach the host of a URL.
+#[derive(Default)]
+struct Route {
+    proxy: Option<Proxy>,
+    /// Whether another server has named the URL.
+    is_redirected: bool,
+}
+
+impl Route {
+    fn from_environment(uri: &Uri, is_redirected: bool) -> Result<Self, String> {
+        let Some(url) = forward_proxy::from_environment(uri, |name| std::env::var(name).ok()) else {
+            return Ok(Self { proxy: None, is_redirected });
+        };
+
+        // The URL may hold a password, so the error omits it.
+        let proxy = Proxy::parse(&url).ok().flatten();
+        let proxy = proxy.ok_or("HTTPS_PROXY or HTTP_PROXY is invalid: it must be an http, https or socks5 URL")?;
+        Ok(Self { proxy: Some(proxy), is_redirected })
+    }
+}
 
 /// An outgoing request.
 pub struct HttpsRequest<'a> {
@@ -73,7 +99,7 @@ pub(crate) fn roots_in(path: &Path) -> Result<RootCertStore, String> {
 /// # Errors
 /// No response was received. The message names the step that failed.
 pub async fn ask(resolver: &Resolver, roots: RootCertStore, request: HttpsRequest<'_>) -> Result<(u16, Bytes), String> {
-    let response = send(resolver, roots, request, false).await?;
+    let response = send(resolver, roots, request, Route::default()).await?;
     Ok((response.status().as_u16(), response.into_body()))
 }
 
@@ -91,7 +117,8 @@ pub async fn get(
     for redirects in 0..=REDIRECTS_MAX {
         let roots = if url.starts_with("http://") { RootCertStore::empty() } else { roots()? };
         let request = HttpsRequest { url: url.clone(), method: Method::GET, bearer: "", body: String::new() };
-        let response = send(resolver, roots, request, redirects > 0).await?;
+        let uri = url.parse().map_err(|error| format!("{url}: invalid URL: {error}"))?;
+        let response = send(resolver, roots, request, Route::from_environment(&uri, redirects > 0)?).await?;
         let location = response.headers().get(http::header::LOCATION).and_then(|it| it.to_str().ok());
         match (response.status().as_u16(), location) {
             (200, _) => return Ok(response.into_body()),
@@ -102,8 +129,9 @@ pub async fn get(
     Err(format!("{url}: more than {REDIRECTS_MAX} redirects"))
 }
 
-/// Resolves a `Location` header against the URL that returned it.
-fn redirected(url: &str, location: &str) -> Result<String, String> {
+/// Resolves a `Location` header against the URL that returned it. It fails for a redirect from HTTPS to HTTP.
+#[doc(hidden)]
+pub fn redirected(url: &str, location: &str) -> Result<String, String> {
     let base: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
     let (scheme, authority) = (base.scheme_str().unwrap_or_default(), base.authority().map_or("", |it| it.as_str()));
     let is_absolute = location.split(['/', '?']).next().is_some_and(|first| first.ends_with(':'));
@@ -130,33 +158,69 @@ fn is_link_local(address: &SocketAddr) -> bool {
 /// Opens a TLS connection to the host of an `https://` URL.
 pub(crate) async fn connect_tls(resolver: &Resolver, roots: RootCertStore, url: &str) -> Result<Stream, String> {
     let uri = url.parse().map_err(|error| format!("{url}: invalid URL: {error}"))?;
-    connect(resolver, Some((one_shot::tls_config(roots)?, "")), &uri, false)
+    connect(resolver, Some((one_shot::tls_config(roots)?, "")), &uri, &Route::default())
         .await
         .map_err(|error| format!("{url}: {error}"))
 }
 
 /// Connects to the host of `uri`, which must be an `https://` URL if there is `tls`.
-async fn connect(resolver: &Resolver, tls: Option<Tls<'_>>, uri: &Uri, is_redirected: bool) -> Result<Stream, String> {
+async fn connect(resolver: &Resolver, tls: Option<Tls<'_>>, uri: &Uri, route: &Route) -> Result<Stream, String> {
     let host = uri.host().filter(|_| tls.is_none() || uri.scheme_str() == Some("https"));
     let host = host.ok_or("invalid URL: must begin with https:// and a host")?;
-    let port = uri.port_u16().unwrap_or(if tls.is_none() { 80 } else { 443 });
-    let addresses = one_shot::resolve(resolver, host, port).await.map_err(|error| format!("DNS lookup: {error}"))?;
-    if is_redirected && addresses.iter().any(is_link_local) {
+    let port = forward_proxy::port(uri);
+
+    let addresses = if route.proxy.is_some() {
+        // The proxy resolves names.
+        Vec::from_iter(host.trim_matches(['[', ']']).parse().map(|address| SocketAddr::new(address, port)))
+    } else {
+        one_shot::resolve(resolver, host, port).await.map_err(|error| format!("DNS lookup: {error}"))?
+    };
+    if route.is_redirected && addresses.iter().any(is_link_local) {
         return Err("refusing a redirect: the address is link-local".into());
     }
-    let tcp = one_shot::connect(&addresses, None).await.map_err(|error| format!("connecting: {error}"))?;
-    let Some((config, name)) = tls else { return Ok(Box::new(tcp)) };
-    one_shot::tls(tcp, config, if name.is_empty() { host } else { name }).await.map_err(|error| match error {
+
+    let stream: Stream = match &route.proxy {
+        Some(proxy) => {
+            let failed = |error| format!("through the proxy {}, which NO_PROXY would avoid: {error}", proxy.address);
+            connect_through(resolver, proxy, uri).await.map_err(failed)?
+        }
+        None => Box::new(one_shot::connect(&addresses, None).await.map_err(|error| format!("connecting: {error}"))?),
+    };
+
+    let Some((config, name)) = tls else { return Ok(stream) };
+    one_shot::tls_over(stream, config, if name.is_empty() { host } else { name }).await.map_err(|error| match error {
         TlsError::Name(error) => format!("TLS: {error}"),
         TlsError::Handshake(error) => format!("TLS: {}", trust::explain(&error)),
     })
+}
+
+/// Connects to `proxy`, and opens a tunnel to the host of `uri` unless the proxy forwards the request itself.
+fn connect_through<'a>(resolver: &'a Resolver, proxy: &'a Proxy, uri: &'a Uri) -> Boxed<'a, Result<Stream, String>> {
+    Box::pin(async move {
+        let mut tls = None;
+        if proxy.address.scheme_str() == Some("https") {
+            tls = Some((one_shot::tls_config(machine_roots()?)?, ""));
+        }
+
+        let stream = connect(resolver, tls, &proxy.address, &Route::default()).await?;
+        if forwards_request(proxy, uri) {
+            return Ok(stream);
+        }
+
+        Ok(proxy.tunnel(TokioIo::new(stream), uri.clone()).await?.into_inner())
+    })
+}
+
+/// An HTTP proxy receives a plain request itself. Many allow tunnels only to port 443.
+fn forwards_request(proxy: &Proxy, uri: &Uri) -> bool {
+    !proxy.is_socks && uri.scheme_str() == Some("http")
 }
 
 async fn send(
     resolver: &Resolver,
     roots: RootCertStore,
     HttpsRequest { url, method, bearer, body }: HttpsRequest<'_>,
-    is_redirected: bool,
+    route: Route,
 ) -> Result<Response<Bytes>, String> {
     let uri: Uri = url.parse().map_err(|error| format!("{url}: invalid URL: {error}"))?;
     let tls = match uri.scheme_str() {
@@ -168,7 +232,7 @@ async fn send(
     if !bearer.is_empty() {
         request = request.header("authorization", format!("Bearer {bearer}"));
     }
-    exchange(resolver, tls, request, body, is_redirected).await
+    exchange_over(resolver, tls, request, body, route).await
 }
 
 /// Sends a request with an absolute URI on a new connection. The caller must apply a timeout.
@@ -180,15 +244,36 @@ pub async fn exchange(
     body: String,
     is_redirected: bool,
 ) -> Result<Response<Bytes>, String> {
-    let uri = request.uri_ref().ok_or("the URL or a header has an invalid character")?.clone();
+    let route = Route::from_environment(request.uri_ref().ok_or(INVALID_REQUEST)?, is_redirected)?;
+    exchange_over(resolver, tls, request, body, route).await
+}
+
+async fn exchange_over(
+    resolver: &Resolver,
+    tls: Option<Tls<'_>>,
+    mut request: http::request::Builder,
+    body: String,
+    route: Route,
+) -> Result<Response<Bytes>, String> {
+    let uri = request.uri_ref().ok_or(INVALID_REQUEST)?.clone();
     let failed = |what: &str, error: &dyn std::fmt::Display| format!("{uri}: {what}: {error}");
-    let stream = connect(resolver, tls, &uri, is_redirected).await.map_err(|error| format!("{uri}: {error}"))?;
+    let stream = connect(resolver, tls, &uri, &route).await.map_err(|error| format!("{uri}: {error}"))?;
     let (mut sender, connection) = one_shot::handshake(stream).await.map_err(|error| failed("HTTP", &error))?;
+
+    match route.proxy.filter(|proxy| forwards_request(proxy, &uri)) {
+        // The proxy needs the absolute URI.
+        Some(proxy) => {
+            if let Some(authorization) = proxy.authorization() {
+                request = request.header(http::header::PROXY_AUTHORIZATION, authorization);
+            }
+        }
+        None => request = request.uri(uri.path_and_query().map_or("/", |target| target.as_str())),
+    }
     let request = request
-        .uri(uri.path_and_query().map_or("/", |it| it.as_str()))
         .header("host", uri.authority().map_or("", |it| it.as_str()))
         .header("user-agent", concat!("lictor/", env!("CARGO_PKG_VERSION")));
     let request = request.body(Full::new(Bytes::from(body))).map_err(|error| failed("HTTP", &error))?;
+
     let exchange = async {
         let response = sender.send_request(request).await.map_err(|error| failed("HTTP", &error))?;
         let (head, body) = response.into_parts();

@@ -6,6 +6,8 @@
 //! - A token goes into a header, never into a URL, a log or an error.
 
 mod connect;
+#[doc(hidden)]
+pub mod forward_proxy;
 pub mod one_shot;
 pub mod stream;
 mod tls;

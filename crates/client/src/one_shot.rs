@@ -26,6 +26,7 @@ use lictor_runtime::{Resolver, Stream};
 use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::{InvalidDnsNameError, ServerName};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -116,6 +117,15 @@ pub fn tls_config(roots: RootCertStore) -> Result<Arc<ClientConfig>, String> {
 /// # Errors
 /// The name is invalid, or the handshake failed.
 pub async fn tls(stream: TcpStream, config: Arc<ClientConfig>, server_name: &str) -> Result<Stream, TlsError> {
+    tls_over(stream, config, server_name).await
+}
+
+/// Like [`tls`], on any stream.
+#[doc(hidden)]
+pub async fn tls_over<S>(stream: S, config: Arc<ClientConfig>, server_name: &str) -> Result<Stream, TlsError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
     let name = ServerName::try_from(server_name.trim_matches(['[', ']']).to_owned()).map_err(TlsError::Name)?;
     Ok(Box::new(TlsConnector::from(config).connect(name, stream).await.map_err(TlsError::Handshake)?))
 }

@@ -68,6 +68,21 @@ pub fn charge(text: &str, budget: &mut Budget) -> Result<(), FilterError> {
     Ok(parse(text).map_or(Ok(()), |expression| charge_patterns(&expression, budget))?)
 }
 
+/// The segments of each selector in `text`. Invalid syntax has none.
+pub fn selectors(text: &str) -> Vec<Vec<String>> {
+    let mut pending = Vec::from_iter(parse(text));
+    let mut selectors = Vec::new();
+    while let Some(expression) = pending.pop() {
+        match expression {
+            Expression::Any(parts) | Expression::All(parts) => pending.extend(parts),
+            Expression::Not(inner) => pending.push(*inner),
+            Expression::Match(matcher) => selectors.push(matcher.selector),
+        }
+    }
+
+    selectors
+}
+
 fn charge_patterns(expression: &Expression, budget: &mut Budget) -> Result<(), Problem> {
     match expression {
         Expression::Any(parts) | Expression::All(parts) => parts.iter().try_for_each(|it| charge_patterns(it, budget)),

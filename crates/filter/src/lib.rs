@@ -24,6 +24,8 @@ pub mod rows;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use compile::selectors;
 pub use compile::{Fields, Filter, charge};
 pub use error::FilterError;
 

@@ -18,6 +18,8 @@ use std::time::Duration;
 use hickory_resolver::config::{LookupIpStrategy, ResolveHosts};
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::proto::op::Query;
+use hickory_resolver::proto::rr::{Name, RecordType};
 use hickory_resolver::system_conf::parse_resolv_conf;
 use hickory_resolver::{Hosts, TokioResolver};
 use parking_lot::Mutex;
@@ -55,7 +57,7 @@ pub fn is_query(text: &str) -> bool {
 pub struct Resolver {
     names: Arc<Names>,
     /// Queried before the name servers of `resolv.conf`.
-    preferred: Option<Arc<TokioResolver>>,
+    preferred: Option<Arc<Lookup>>,
     provider: Option<Arc<dyn Provider>>,
 }
 
@@ -72,7 +74,7 @@ type Stamp = (i64, i64, u64);
 /// The result of the last read of the files.
 struct Read {
     /// The configured resolver; `None` until there is a usable `resolv.conf`.
-    lookup: Option<TokioResolver>,
+    lookup: Option<Lookup>,
     /// One stamp per file; `None` if the file is missing.
     stamps: [Option<Stamp>; 2],
     /// When the files were last checked.
@@ -95,7 +97,7 @@ impl Names {
     }
 
     /// The current resolver, reloaded if the files have changed.
-    fn lookup(&self) -> Option<TokioResolver> {
+    fn lookup(&self) -> Option<Lookup> {
         let mut read = self.read.lock();
         if read.at.elapsed() >= LOOK_INTERVAL {
             read.at = Instant::now();
@@ -120,11 +122,11 @@ impl Names {
         }
     }
 
-    fn build(&self) -> Result<TokioResolver, NetError> {
+    fn build(&self) -> Result<Lookup, NetError> {
         self.build_from(&fs::read(&self.resolv_conf)?)
     }
 
-    fn build_from(&self, resolv_conf: &[u8]) -> Result<TokioResolver, NetError> {
+    fn build_from(&self, resolv_conf: &[u8]) -> Result<Lookup, NetError> {
         let (config, mut options) = parse_resolv_conf(resolv_conf)?;
         // They are read here.
         options.use_hosts_file = ResolveHosts::Never;
@@ -134,13 +136,40 @@ impl Names {
         options.negative_max_ttl = Some(MAX_CACHED);
         options.timeout = options.timeout.min(SERVER_LIMIT);
         let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        let mut lookup = builder.with_options(options).build()?;
+        let dns = builder.with_options(options).build()?;
+
         let mut hosts = Hosts::default();
         if let Err(error) = File::open(&self.hosts).and_then(|file| hosts.read_hosts_conf(file)) {
             tracing::debug!(%error, "failed to read /etc/hosts completely");
         }
-        lookup.set_hosts(Arc::new(hosts));
-        Ok(lookup)
+
+        Ok(Lookup { hosts: Arc::new(hosts), dns })
+    }
+}
+
+/// The hosts file, and then name servers.
+#[derive(Clone)]
+struct Lookup {
+    hosts: Arc<Hosts>,
+    dns: TokioResolver,
+}
+
+impl Lookup {
+    /// A name in the hosts file needs no name server, also if it has addresses of only one family there.
+    async fn addresses(&self, host: &str) -> Result<Vec<IpAddr>, NetError> {
+        let mut listed = Vec::new();
+        if let Ok(name) = Name::from_ascii(host) {
+            for family in [RecordType::A, RecordType::AAAA] {
+                if let Some(entry) = self.hosts.lookup_static_host(&Query::query(name.to_lowercase(), family)) {
+                    listed.extend(entry.answers().iter().filter_map(|record| record.data.ip_addr()));
+                }
+            }
+        }
+        if !listed.is_empty() {
+            return Ok(listed);
+        }
+
+        Ok(self.dns.lookup_ip(host).await?.iter().collect())
     }
 }
 
@@ -219,10 +248,10 @@ impl Resolver {
         }
         let deadline = Instant::now() + RESOLVE_LIMIT;
         if let Some(preferred) = &self.preferred
-            && let Ok(Ok(resolved)) = tokio::time::timeout(SERVER_LIMIT, Box::pin(preferred.lookup_ip(host))).await
-            && resolved.iter().next().is_some()
+            && let Ok(Ok(resolved)) = tokio::time::timeout(SERVER_LIMIT, Box::pin(preferred.addresses(host))).await
+            && !resolved.is_empty()
         {
-            return Ok(resolved.iter().collect());
+            return Ok(resolved);
         }
         let Some(names) = self.names.lookup() else {
             return Err(io::Error::new(
@@ -230,14 +259,13 @@ impl Resolver {
                 format!("cannot resolve {host:?}: this machine has no usable /etc/resolv.conf; give an IP address"),
             ));
         };
-        let lookup = tokio::time::timeout_at(deadline, names.lookup_ip(host)).await.map_err(|_| {
+        let lookup = tokio::time::timeout_at(deadline, names.addresses(host)).await.map_err(|_| {
             io::Error::new(
                 io::ErrorKind::TimedOut,
                 format!("resolving {host:?} took longer than {} s", RESOLVE_LIMIT.as_secs()),
             )
         })?;
-        let resolved = lookup.map_err(|error| io::Error::new(io::ErrorKind::NotFound, unknown(host, &error)))?;
-        let addresses: Vec<IpAddr> = resolved.iter().collect();
+        let addresses = lookup.map_err(|error| io::Error::new(io::ErrorKind::NotFound, unknown(host, &error)))?;
         if addresses.is_empty() {
             return Err(io::Error::new(io::ErrorKind::NotFound, format!("{host:?} has no addresses")));
         }
@@ -269,7 +297,7 @@ fn split(address: &str) -> io::Result<(&str, u16)> {
 #[cfg(test)]
 mod tests {
     use hickory_resolver::net::{DnsError, NoRecords};
-    use hickory_resolver::proto::op::{Query, ResponseCode};
+    use hickory_resolver::proto::op::ResponseCode;
 
     use super::*;
 
@@ -352,6 +380,23 @@ mod tests {
         for (host, expected) in [("db.invalid.", [10, 0, 0, 1]), ("web.invalid.", [10, 0, 0, 2])] {
             assert!(resolver.resolve_host(host).await.unwrap().contains(&expected.into()), "{host}");
         }
+    }
+
+    /// With a paused clock, any wait for a name server shows as elapsed time.
+    #[tokio::test(start_paused = true)]
+    async fn name_of_one_family_in_the_hosts_file_needs_no_name_server() {
+        let directory = tempfile::tempdir().unwrap();
+        let [resolv_conf, hosts] = ["resolv.conf", "hosts"].map(|name| directory.path().join(name));
+        fs::write(&resolv_conf, "nameserver 127.0.0.1\nsearch a.test b.test\noptions ndots:5\n").unwrap();
+        fs::write(&hosts, "10.0.0.1 vault.corp.test\nfd00::1 sso.corp.test\n").unwrap();
+        let resolver = Resolver::of(&resolv_conf, &hosts);
+        let started = Instant::now();
+
+        for (host, expected) in [("Vault.corp.test", "10.0.0.1"), ("sso.corp.test", "fd00::1")] {
+            assert_eq!(resolver.resolve_host(host).await.unwrap(), [expected.parse::<IpAddr>().unwrap()]);
+        }
+
+        assert_eq!(started.elapsed(), Duration::ZERO);
     }
 
     /// Tools that replace a file often preserve its mtime.

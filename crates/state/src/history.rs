@@ -43,12 +43,19 @@ pub(crate) struct History {
     pub(crate) kv: Log,
     /// The verified identity of each login's token, by accessor. Its description can be edited.
     pub(crate) logins: OrdMap<Key, Key>,
+    /// The claim `sub` of the logins that have one, by accessor.
+    pub(crate) subjects: OrdMap<Key, Key>,
 }
 
 impl Default for History {
     fn default() -> Self {
-        let policy = Log::new(16 * MIB, 400 * DAY_MILLIS);
-        Self { has_begun: false, policy, kv: Log::new(4 * MIB, 30 * DAY_MILLIS), logins: OrdMap::new() }
+        Self {
+            has_begun: false,
+            policy: Log::new(16 * MIB, 400 * DAY_MILLIS),
+            kv: Log::new(4 * MIB, 30 * DAY_MILLIS),
+            logins: OrdMap::new(),
+            subjects: OrdMap::new(),
+        }
     }
 }
 
@@ -65,6 +72,7 @@ impl History {
             policy: self.policy.merged(&restored.policy, now),
             kv: self.kv.merged(&restored.kv, now),
             logins: restored.logins,
+            subjects: restored.subjects,
         }
     }
 }
@@ -189,15 +197,17 @@ impl Store {
         if !stamp.is_login || applied.outcome.effect != Effect::Applied {
             return;
         }
-        let logins = &mut self.history.logins;
-        if logins.len() > 2 * self.tokens.rows().len() {
-            *logins = logins
-                .iter()
-                .filter(|(id, _)| self.tokens.get(id).is_some())
-                .map(|(id, it)| (id.clone(), it.clone()))
-                .collect();
+
+        let actor: Actor = encoding::decode(stamp.actor).unwrap_or_default();
+        for (names, name) in [(&mut self.history.logins, actor.identity), (&mut self.history.subjects, actor.subject)] {
+            // The names of deleted tokens are dropped in batches.
+            if names.len() > 2 * self.tokens.rows().len() {
+                *names = names.clone().into_iter().filter(|(id, _)| self.tokens.get(id).is_some()).collect();
+            }
+
+            if let Some(name) = name {
+                names.insert(Key::from(&*token.accessor_id), Key::from(name));
+            }
         }
-        let identity = encoding::decode::<Actor>(stamp.actor).ok().and_then(|actor| actor.identity);
-        logins.extend(identity.map(|identity| (Key::from(&*token.accessor_id), Key::from(identity))));
     }
 }

@@ -83,6 +83,7 @@ mod section {
     pub(super) const POLICY_HISTORY: u32 = 221;
     pub(super) const KV_HISTORY: u32 = 222;
     pub(super) const LOGINS: u32 = 223;
+    pub(super) const LOGIN_SUBJECTS: u32 = 224;
     /// How many sections are always written. Sections from 150 on are omitted when empty, which keeps older states
     /// byte-identical.
     pub(super) const COUNT: u64 = 31;
@@ -188,6 +189,7 @@ impl Store {
             policy_history.len(),
             kv_history.len(),
             history.logins.len(),
+            history.subjects.len(),
         ];
         to.map(section::COUNT + optional.iter().filter(|rows| **rows > 0).count() as u64)?;
         to.u32(section::VERSION)?.u32(VERSION)?;
@@ -240,6 +242,7 @@ impl Store {
         some_rows(to, section::POLICY_HISTORY, policy_history.into_iter())?;
         some_rows(to, section::KV_HISTORY, kv_history.into_iter())?;
         some_rows(to, section::LOGINS, history.logins.iter().map(|(id, identity)| (&**id, &**identity)))?;
+        some_rows(to, section::LOGIN_SUBJECTS, history.subjects.iter().map(|(id, subject)| (&**id, &**subject)))?;
         Ok(())
     }
 
@@ -335,6 +338,9 @@ impl Store {
             section::LOGINS => each(from, |(id, identity): (&str, &str)| {
                 history.logins.insert(id.into(), identity.into());
             }),
+            section::LOGIN_SUBJECTS => each(from, |(id, subject): (&str, &str)| {
+                history.subjects.insert(id.into(), subject.into());
+            }),
             _ => Ok(from.skip()?),
         }
     }
@@ -386,6 +392,7 @@ pub fn section_name(section: u32) -> Option<&'static str> {
         section::POLICY_HISTORY => "PolicyHistory",
         section::KV_HISTORY => "KVHistory",
         section::LOGINS => "LoginIdentity",
+        section::LOGIN_SUBJECTS => "LoginSubject",
         _ => return None,
     })
 }

@@ -3,6 +3,8 @@
 //! The leader parses a policy's rule source before proposing it, so the state machine only evaluates [`Rule`]s and
 //! never parses.
 
+#[doc(hidden)]
+pub mod method_config;
 pub mod templates;
 
 use std::collections::BTreeMap;

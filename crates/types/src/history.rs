@@ -72,10 +72,11 @@ pub struct Actor {
     #[n(0)]
     #[serde(rename = "AccessorID", skip_serializing_if = "Option::is_none")]
     pub accessor_id: Option<String>,
-    /// The identity that the token's login verified, or else the token's description, or the servers' task.
+    /// What the servers have verified: a login's user, a pod's node, the operator, or the servers' own task.
     #[n(1)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identity: Option<String>,
+    /// The user whom admission has reported to the operator.
     #[n(2)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kubernetes_user: Option<String>,
@@ -85,6 +86,10 @@ pub struct Actor {
     #[n(4)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<String>,
+    /// The claim `sub` of the login.
+    #[n(5)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
 }
 
 impl Actor {

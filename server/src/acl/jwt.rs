@@ -1,5 +1,6 @@
 //! The `jwt` auth method: accepts JSON Web Tokens signed by a trusted key.
 
+mod identity;
 mod key_sets;
 #[cfg(test)]
 mod tests;
@@ -9,16 +10,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jsonwebtoken::DecodingKey;
 use lictor_agent_core::http_client;
-use lictor_agent_core::jwt::{Algorithm, Unverified, audiences, scalar};
+use lictor_agent_core::jwt::{Algorithm, Unverified, audiences};
 use lictor_runtime::Resolver;
+use lictor_types::acl::method_config;
 use lictor_types::json::Opaque;
 use lictor_types::{ApiError, duration};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::login::Outsider;
+pub(super) use identity::{is_complete, outsider};
 pub(crate) use key_sets::KeySets;
-pub(super) use key_sets::{Published, Source};
+pub(super) use key_sets::{Published, Source, is_confidential};
 
 /// The auth method's `Type`.
 pub(super) const KIND: &str = "jwt";
@@ -51,10 +54,10 @@ pub(super) struct Config {
     clock_skew_leeway: Value,
 }
 
-/// Decodes an auth method's configuration, in which null is absent.
+/// Decodes an auth method's configuration. It skips unknown keys, which a stored method may have.
 pub(super) fn decode<T: serde::de::DeserializeOwned>(config: &Opaque) -> Result<T, String> {
-    let map = config.iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.clone(), value.clone()));
-    serde_json::from_value(Value::Object(map.collect())).map_err(|error| format!("Config: {error}"))
+    lictor_config::decode::known_fields(method_config::normalized(config).into())
+        .map_err(|error| format!("Config: {error}"))
 }
 
 impl Config {
@@ -62,10 +65,10 @@ impl Config {
         decode(config)
     }
 
-    /// Whether `claims` has every claim that is mapped.
-    pub(super) fn is_complete(&self, claims: &Map<String, Value>) -> bool {
-        let mut names = self.claim_mappings.keys().chain(self.list_claim_mappings.keys());
-        names.all(|name| at(claims, name).is_some() || claims.contains_key(name))
+    /// Whether a claim is mapped to the selector `of.key`, such as `list.groups`.
+    pub(super) fn maps(&self, of: &str, key: &str) -> bool {
+        let mappings = if of == "list" { &self.list_claim_mappings } else { &self.claim_mappings };
+        mappings.values().any(|mapped| mapped == key)
     }
 
     /// The accepted algorithms. Only asymmetric ones are allowed.
@@ -151,7 +154,7 @@ pub(super) async fn verify(
     now: SystemTime,
 ) -> Result<Outsider, ApiError> {
     let config = Config::read(config).map_err(ApiError::failed)?;
-    Ok(outsider(&config, &verified_claims(resolver, keys, &config, token, now).await?))
+    Ok(outsider(&config, &[&verified_claims(resolver, keys, &config, token, now).await?]))
 }
 
 pub(super) async fn verified_claims(
@@ -161,19 +164,51 @@ pub(super) async fn verified_claims(
     token: &str,
     now: SystemTime,
 ) -> Result<Map<String, Value>, ApiError> {
-    let invalid = |reason: String| ApiError::permission_denied(format!("invalid JWT: {reason}"));
+    let (claims, issuer) = signed_claims(resolver, keys, config, token).await?;
+
+    check_types(&claims).map_err(invalid)?;
+    check_times(config, &claims, now).map_err(invalid)?;
+    check_origin(config, issuer.as_deref(), &claims).map_err(invalid)?;
+    Ok(claims)
+}
+
+/// Checks only the signature. Returns the claims, and the issuer that discovery named.
+pub(super) async fn signed_claims(
+    resolver: &Resolver,
+    keys: &KeySets,
+    config: &Config,
+    token: &str,
+) -> Result<(Map<String, Value>, Option<String>), ApiError> {
     let algorithms = config.algorithms().map_err(ApiError::failed)?;
-    let token = Unverified::parse(token, |it| algorithms.contains(&it)).map_err(invalid)?;
+    let token = Unverified::parse(token, |algorithm| algorithms.contains(&algorithm)).map_err(invalid)?;
+
     let signed = if config.public_keys.is_empty() {
         signed_by_issuer(resolver, keys, &config.source(), &token).await?
     } else {
         token.claims_signed_by(config.own_keys().map_err(ApiError::failed)?.iter()).map(|claims| (claims, None))
     };
-    let (claims, issuer) = signed.ok_or_else(|| invalid("no configured key matches its signature".into()))?;
-    check_times(config, &claims, now)
-        .and_then(|()| check_origin(config, issuer.as_deref(), &claims))
-        .map_err(invalid)?;
-    Ok(claims)
+    signed.ok_or_else(|| invalid("no configured key matches its signature"))
+}
+
+fn invalid(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::permission_denied(format!("invalid JWT: {reason}"))
+}
+
+/// A restriction of another type would count as absent.
+fn check_types(claims: &Map<String, Value>) -> Result<(), String> {
+    for (name, value) in claims.iter().filter(|(_, value)| !value.is_null()) {
+        let is_readable = match (name.as_str(), value) {
+            ("exp" | "nbf" | "iat", _) => value.is_number(),
+            ("aud", Value::Array(audiences)) => audiences.iter().all(Value::is_string),
+            ("aud" | "azp", _) => value.is_string(),
+            _ => true,
+        };
+        if !is_readable {
+            return Err(format!("its claim {name} has the wrong type"));
+        }
+    }
+
+    Ok(())
 }
 
 /// Returns the claims and the discovered issuer, if a published key signed `token`. Keys are fetched again if no cached
@@ -230,7 +265,9 @@ fn check_times(config: &Config, claims: &Map<String, Value>, now: SystemTime) ->
 fn check_origin(config: &Config, discovered: Option<&str>, claims: &Map<String, Value>) -> Result<(), String> {
     let issuer = claims.get("iss").and_then(Value::as_str).unwrap_or_default();
     let expected = Some(&*config.bound_issuer).filter(|it| !it.is_empty()).or(discovered);
-    if let Some(expected) = expected.filter(|expected| *expected != issuer) {
+    // Google documents both spellings of its issuer.
+    let is_google = issuer == "accounts.google.com" && expected == Some("https://accounts.google.com");
+    if let Some(expected) = expected.filter(|expected| *expected != issuer && !is_google) {
         return Err(format!("it is issued by {issuer:?} and not by {expected:?}"));
     }
     let audiences = audiences(claims);
@@ -240,32 +277,4 @@ fn check_origin(config: &Config, discovered: Option<&str>, claims: &Map<String, 
         (false, _) if audiences.iter().any(|it| config.bound_audiences.iter().any(|bound| bound == it)) => Ok(()),
         (false, _) => Err(format!("it is for {audiences:?} and not for one of {:?}", config.bound_audiences)),
     }
-}
-
-/// Applies the method's claim mappings to the verified claims.
-pub(super) fn outsider(config: &Config, claims: &Map<String, Value>) -> Outsider {
-    let claim = |name: &str| match name.starts_with('/') {
-        true => at(claims, name),
-        false => claims.get(name),
-    };
-    let values = config.claim_mappings.iter().filter_map(|(name, to)| Some((to.clone(), scalar(claim(name)?)?)));
-    let lists = config.list_claim_mappings.iter().filter_map(|(name, to)| {
-        let list = match claim(name)? {
-            Value::Array(items) => items.iter().filter_map(scalar).collect(),
-            one => vec![scalar(one)?],
-        };
-        Some((to.clone(), list))
-    });
-    // An address that the provider has not verified may be another person's.
-    let names = ["email", "preferred_username", "sub"].into_iter();
-    let mut names = names.filter(|name| *name != "email" || claims.get("email_verified") != Some(&Value::Bool(false)));
-    let name = format!("{:.200}", names.find_map(|name| claims.get(name)?.as_str()).unwrap_or("a JWT"));
-    Outsider { name, values: values.collect(), lists: lists.collect(), ..Outsider::default() }
-}
-
-/// Resolves a JSON pointer into the claims.
-fn at<'a>(claims: &'a Map<String, Value>, pointer: &str) -> Option<&'a Value> {
-    let rest = pointer.strip_prefix('/')?;
-    let (first, rest) = rest.split_once('/').map_or((rest, ""), |(first, _)| (first, &rest[first.len()..]));
-    claims.get(&first.replace("~1", "/").replace("~0", "~"))?.pointer(rest)
 }

@@ -6,6 +6,7 @@ use http::Method;
 use lictor_agent_core::http_client::{self, HttpsRequest};
 use lictor_runtime::Resolver;
 use lictor_types::ApiError;
+use lictor_types::acl::method_config;
 use lictor_types::json::Opaque;
 use serde::Deserialize;
 
@@ -21,6 +22,7 @@ const SERVICE_NAME: &str = "consul.hashicorp.com/service-name";
 
 /// Validates the auth method's configuration.
 pub(super) fn check(config: &Opaque) -> Result<(), String> {
+    let config = Opaque::from(method_config::normalized(config));
     for key in ["Host", "CACert", "ServiceAccountJWT"] {
         if config.text(key).is_empty() {
             return Err(format!("Config.{key} is required"));
@@ -44,6 +46,7 @@ struct Metadata {
 
 /// Resolves `token` to a ServiceAccount through the API server.
 pub(super) async fn verify(resolver: &Resolver, config: &Opaque, token: &str) -> Result<Outsider, ApiError> {
+    let config = &method_config::normalized(config).into();
     let review = serde_json::json!({
         "apiVersion": "authentication.k8s.io/v1",
         "kind": "TokenReview",

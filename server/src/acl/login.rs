@@ -7,7 +7,9 @@ use lictor_filter::{Fields, Filter};
 use lictor_rpc::origin;
 use lictor_state::Author;
 use lictor_state::access::LeaderTask;
-use lictor_types::acl::{AclLogin, AclRow, AclSet, AuthMethod, BindingRule, Link, TemplateVariables, TemplatedPolicy};
+use lictor_types::acl::{
+    AclLogin, AclRow, AclSet, AuthMethod, BindingRule, Link, TemplateVariables, TemplatedPolicy, method_config,
+};
 use lictor_types::{ApiError, Command, Report, Token, duration, viewer};
 
 use super::{TOKEN_LIFETIME_MAX, jwt, kubernetes, oidc};
@@ -26,6 +28,10 @@ const META_BYTES_MAX: usize = 4096;
 pub(super) struct Outsider {
     /// For the history of changes.
     pub(super) name: String,
+    /// The claim `sub`, of a JWT.
+    pub(super) subject: Option<String>,
+    /// Why a mapped claim has no value. No rule can be applied then.
+    pub(super) unknown_claim: Option<String>,
     /// `serviceaccount.…`, of Kubernetes.
     pub(super) account: BTreeMap<String, String>,
     /// `value.…`, of a JWT.
@@ -50,10 +56,15 @@ impl Outsider {
         let (of, key) = name.split_once('.')?;
         let found = match of {
             "serviceaccount" => self.account.get(key),
-            "value" => self.values.get(key),
+            // An absent claim is empty, which must not become part of a name.
+            "value" => self.values.get(key).filter(|value| !value.is_empty()),
             _ => None,
         };
         found.map(String::as_str)
+    }
+
+    fn author(&self, method: &AuthMethod) -> Author {
+        Author::of_login(&method.name, &self.name, self.subject.as_deref(), origin::current())
     }
 }
 
@@ -88,6 +99,12 @@ pub(super) fn check_method(method: &mut AuthMethod) -> Result<(), ApiError> {
     if method.name.is_empty() {
         return Err(invalid("no Name is set".into()));
     }
+
+    let ignored = method_config::ignored_keys(&method.kind, &method.config);
+    if !ignored.is_empty() && [kubernetes::KIND, jwt::KIND, oidc::KIND].contains(&&*method.kind) {
+        return Err(invalid(format!("Config: {}: correct or remove it", ignored.join("; "))));
+    }
+
     match &*method.kind {
         kubernetes::KIND => kubernetes::check(&method.config).map_err(invalid)?,
         jwt::KIND => jwt::check(&method.config).map_err(invalid)?,
@@ -141,25 +158,46 @@ pub(super) fn check_rule(kind: &str, rule: &BindingRule) -> Result<(), ApiError>
     Ok(())
 }
 
+/// Checks that `method` has a value for each field of a selector. `x not in list.typo` would hold for every user.
+pub(super) fn check_mapped(method: &AuthMethod, selector: &str) -> Result<(), String> {
+    let config = jwt::Config::read(&method.config)?;
+    for segments in lictor_filter::selectors(selector) {
+        let [of, key, ..] = &segments[..] else { continue };
+        let is_mapped = match &*method.kind {
+            kubernetes::KIND => kubernetes::FIELDS.contains(&key.as_str()),
+            _ => config.maps(of, key),
+        };
+        if !is_mapped {
+            return Err(format!("the auth method {:?} maps nothing to {of}.{key}", method.name));
+        }
+    }
+
+    Ok(())
+}
+
 impl ServerDatacenter {
     /// Verifies a login with its auth method and creates a token. Leader only.
     pub(crate) async fn log_in(&self, login: &AclLogin) -> Result<Report, ApiError> {
         self.require_leader()?;
+        let log_denial = |error: &ApiError| self.log_denied_login(None, error);
         if let Some(kubernetes) = self.logins.kubernetes.as_ref().filter(|_| login.auth_method == viewer::AUTH_METHOD) {
-            let namespace = kubernetes.review_viewer(&login.bearer_token).await?;
-            let author = Author::of_login(viewer::AUTH_METHOD, &format!("a viewer of {namespace}"), origin::current());
+            let namespace = kubernetes.review_viewer(&login.bearer_token).await.inspect_err(log_denial)?;
+            let user = format!("a viewer of {namespace}");
+            let author = Author::of_login(viewer::AUTH_METHOD, &user, None, origin::current());
             return acting_for(author.clone(), self.viewer_token(&namespace))
                 .await
-                .inspect(|_| self.log_login(&author));
+                .inspect(|_| self.log_login(&author))
+                .inspect_err(log_denial);
         }
-        let method = self.unsealed_method(&login.auth_method)?;
+
+        let method = self.unsealed_method(&login.auth_method).inspect_err(log_denial)?;
+        let late = |_| ApiError::failed(format!("the auth method {:?} took longer than {VERIFY_LIMIT:?}", method.name));
         let verified = tokio::time::timeout(VERIFY_LIMIT, self.verified(&method, &login.bearer_token)).await;
-        let outsider = verified.map_err(|_| {
-            ApiError::failed(format!("the auth method {:?} took longer than {VERIFY_LIMIT:?}", method.name))
-        })??;
+        let outsider = verified.map_err(late)?.inspect_err(log_denial)?;
+
         let mut token = self.token_for(&method, &outsider)?;
         token.description = description(&login.meta)?;
-        self.store_login(&method, &outsider.name, token).await
+        self.store_login(&method, &outsider, token).await
     }
 
     pub(super) fn unsealed_method(&self, name: &str) -> Result<AuthMethod, ApiError> {
@@ -173,7 +211,12 @@ impl ServerDatacenter {
     }
 
     /// Creates the token of a verified login.
-    pub(super) async fn store_login(&self, method: &AuthMethod, user: &str, token: Token) -> Result<Report, ApiError> {
+    pub(super) async fn store_login(
+        &self,
+        method: &AuthMethod,
+        user: &Outsider,
+        token: Token,
+    ) -> Result<Report, ApiError> {
         let accessor_id = token.accessor_id.clone();
         let lifetime = lifetime_of(method).map_err(ApiError::failed)?;
         let mut set =
@@ -184,7 +227,7 @@ impl ServerDatacenter {
         }
         // The token's names are interpolated from external input, so validate them.
         lictor_state::check_acl_row(&set.row)?;
-        let author = Author::of_login(&method.name, user, origin::current());
+        let author = user.author(method);
         acting_for(author.clone(), self.carry_out(LeaderTask::Login, Command::AclSet(Box::new(set)))).await?;
         self.log_login(&author);
         self.token_with_secret(&accessor_id)
@@ -201,14 +244,35 @@ impl ServerDatacenter {
         }
     }
 
-    /// Builds a token by applying the method's binding rules to an identity.
+    /// Builds a token by applying the method's binding rules to an identity, or logs why it gets none.
     pub(super) fn token_for(&self, method: &AuthMethod, outsider: &Outsider) -> Result<Token, ApiError> {
+        for problem in method_config::ignored_keys(&method.kind, &method.config) {
+            tracing::warn!(method = method.name, problem, "an auth method ignores part of its Config");
+        }
+
+        self.bound_token(method, outsider).inspect_err(|error| {
+            let Outsider { name: user, subject, .. } = outsider;
+            tracing::warn!(method = method.name, user, subject, %error, "a verified user gets no token");
+            self.log_denied_login(Some(outsider.author(method)), error);
+        })
+    }
+
+    fn bound_token(&self, method: &AuthMethod, outsider: &Outsider) -> Result<Token, ApiError> {
+        if let Some(problem) = &outsider.unknown_claim {
+            return Err(ApiError::permission_denied(format!("{:?} cannot log in: {problem}", outsider.name)));
+        }
+
         let store = self.published.load();
         // Only the primary datacenter creates global tokens.
         let local = method.token_locality != "global" || self.settings.primary.is_some();
         let mut token = Token { accessor_id: self.rng.uuid(), local, ..Token::default() };
         let mut is_bound = false;
         for rule in store.binding_rules_of(&method.name) {
+            // The mapping may have been removed after the rule was written.
+            if let Err(problem) = check_mapped(method, &rule.selector) {
+                tracing::warn!(rule = rule.id, problem, "a binding rule matches no user");
+                continue;
+            }
             if selector(&method.kind, &rule.selector)?.is_some_and(|selector_filter| !selector_filter.matches(outsider))
             {
                 continue;
@@ -245,8 +309,8 @@ impl ServerDatacenter {
             return Ok(token);
         }
         Err(ApiError::permission_denied(format!(
-            "no binding rule of the auth method {:?} matches this identity",
-            method.name
+            "no binding rule of the auth method {:?} matches this identity, {:?}",
+            method.name, outsider.name
         )))
     }
 }

@@ -5,6 +5,7 @@
 //! - A login's token has an accessor that follows from its state, so a state has one token at a time.
 
 mod provider;
+mod response;
 mod state;
 
 use std::collections::BTreeMap;
@@ -17,8 +18,10 @@ use lictor_types::error::ErrorKind;
 use lictor_types::{Answer, ApiError, Credential, Query, Report};
 use serde_json::json;
 use tokio::sync::Semaphore;
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
+use super::login::Outsider;
 use crate::datacenter::ServerDatacenter;
 use provider::Provider;
 pub(super) use provider::check;
@@ -54,7 +57,6 @@ impl ServerDatacenter {
 
     pub(crate) async fn execute_oidc(&self, command: OidcCommand) -> ExtendedResponse {
         self.fresh().await?;
-        let late = |_| ApiError::failed(format!("the OIDC provider did not respond in {STEP_LIMIT:?}"));
         match command {
             OidcCommand::Methods => Ok(ExtendedOutcome::AuthMethods(self.oidc_methods())),
             OidcCommand::AuthUrl { method, client_nonce, redirect_uri, meta } => {
@@ -65,36 +67,54 @@ impl ServerDatacenter {
                 Ok(ExtendedOutcome::Secret(Credential::new(url.map_err(late)??)))
             }
             OidcCommand::Callback { method, client_nonce, state, code } => {
-                let method = self.oidc_method(&method)?;
-                let state = State::verify(&state.secret, &self.seal, &method.name, &client_nonce, self.now())?;
-                let accessor_id = state.accessor_id(&self.seal);
-                if self.published.load().token_of(&accessor_id).is_some() {
-                    return Err(ApiError::permission_denied("this login is already complete: begin another"));
-                }
-                let busy = |_| ApiError::new(ErrorKind::TooMany, "too many logins are in progress: try again");
-                let _permit = self.logins.oidc.0.try_acquire().map_err(busy)?;
-                let identity = timeout(STEP_LIMIT, Provider::of(self, &method, &state)?.identify(&code.secret)).await;
-                let outsider = identity.map_err(late)??;
-                let user = &outsider.name;
+                let verified = self.verify_callback(&method, &client_nonce, &state, &code).await;
+                let (method, state, outsider) = verified.inspect_err(|error| self.log_denied_login(None, error))?;
+
                 let mut token = self.token_for(&method, &outsider)?;
-                token.accessor_id = accessor_id.clone();
-                token.description = format!("{user} via OIDC login");
+                token.accessor_id = state.accessor_id(&self.seal);
+                token.description = format!("{} via OIDC login", outsider.name);
                 if !state.meta.is_empty() {
                     token.description += &format!(": {}", json!(state.meta));
                 }
-                let Report::Token(token) = self.store_login(&method, user, token).await? else {
+
+                let Report::Token(token) = self.store_login(&method, &outsider, token).await? else {
                     return Err(lictor_rpc::datacenter::unexpected_answer());
                 };
-                tracing::info!(method = method.name, user, accessor_id, "a user has logged in");
+                let Outsider { name: user, subject, .. } = outsider;
+                let accessor_id = &token.accessor_id;
+                tracing::info!(method = method.name, user, subject, accessor_id, "a user has logged in");
                 Ok(ExtendedOutcome::Token(token))
             }
             _ => Err(extension::unsupported()),
         }
     }
 
+    async fn verify_callback(
+        &self,
+        method: &str,
+        client_nonce: &Credential,
+        state: &Credential,
+        code: &Credential,
+    ) -> Result<(AuthMethod, State, Outsider), ApiError> {
+        let method = self.oidc_method(method)?;
+        let state = State::verify(&state.secret, &self.seal, &method.name, client_nonce, self.now())?;
+        if self.published.load().token_of(&state.accessor_id(&self.seal)).is_some() {
+            return Err(ApiError::permission_denied("this login is already complete: begin another"));
+        }
+
+        let busy = |_| ApiError::new(ErrorKind::TooMany, "too many logins are in progress: try again");
+        let _permit = self.logins.oidc.0.try_acquire().map_err(busy)?;
+        let outsider = timeout(STEP_LIMIT, Provider::of(self, &method, &state)?.identify(&code.secret)).await;
+        Ok((method, state, outsider.map_err(late)??))
+    }
+
     fn oidc_method(&self, name: &str) -> Result<AuthMethod, ApiError> {
-        let method = Some(self.unsealed_method(name)?).filter(|it| it.kind == KIND);
-        method.ok_or_else(|| ApiError::bad_request(format!("the auth method {name:?} is not of the type oidc")))
+        let method = self.unsealed_method(name)?;
+        if method.kind != KIND {
+            return Err(ApiError::bad_request(format!("the auth method {name:?} is not of the type oidc")));
+        }
+
+        Ok(method)
     }
 
     fn oidc_methods(&self) -> BTreeMap<String, String> {
@@ -109,4 +129,8 @@ impl ServerDatacenter {
         });
         methods.collect()
     }
+}
+
+fn late(_: Elapsed) -> ApiError {
+    ApiError::failed(format!("the OIDC provider did not respond in {STEP_LIMIT:?}"))
 }

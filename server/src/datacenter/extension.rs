@@ -1,6 +1,6 @@
 //! Runs extended commands on the leader.
 
-use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, ExtendedResponse};
+use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, ExtendedResponse, OidcCommand};
 use lictor_types::{ApiError, Credential, Requirement, Resource};
 use tokio::time::Instant;
 
@@ -15,11 +15,13 @@ impl ServerDatacenter {
         command: ExtendedCommand,
     ) -> ExtendedResponse {
         let deadline = Instant::now() + self.settings.hold;
-        let request = if matches!(command, ExtendedCommand::Oidc(_)) { "login" } else { "operation" };
+        // The leader logs these, because only it knows the user.
+        let is_login = matches!(command, ExtendedCommand::Oidc(OidcCommand::Callback { .. }));
         loop {
             match self.execute_at_leader(credential, command.clone(), deadline).await {
                 Err(error) if error.may_retry() => self.back_off(deadline, error).await?,
-                done => return done.inspect_err(|error| self.log_denial(credential, request, error)),
+                done if is_login => return done,
+                done => return done.inspect_err(|error| self.log_denial(credential, "operation", error)),
             }
         }
     }

@@ -130,7 +130,7 @@ pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Res
     let leaf = datacenter.sign_agent_certificate(namespace, request.node.as_str(), &request.csr).await?;
     let method = if grant.join_token.is_some() { "a join token" } else { "its pod's token" };
     let token = let_in(datacenter, request, grant, leaf.valid_before).await?;
-    datacenter.log_login(&Author::of_login(method, &format!("the node {}", request.node), origin::current()));
+    datacenter.log_login(&Author::of_login(method, &format!("the node {}", request.node), None, origin::current()));
     let store = datacenter.published.load();
     let ca = store.authority().ok_or_else(|| ApiError::failed("the mesh CA does not exist yet"))?;
     Ok(LoginGrant {

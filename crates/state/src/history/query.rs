@@ -68,7 +68,7 @@ fn is_selected(query: &HistoryQuery, record: &Record<'_>) -> bool {
 }
 
 fn is_actor(actor: &Actor, part: &str) -> bool {
-    let names = [&actor.accessor_id, &actor.identity, &actor.kubernetes_user, &actor.agent];
+    let names = [&actor.accessor_id, &actor.identity, &actor.subject, &actor.kubernetes_user, &actor.agent];
     names.into_iter().flatten().any(|name| name.contains(part))
         || actor.source_address.is_some_and(|it| it.to_string() == part)
 }

@@ -53,10 +53,11 @@ impl Author {
         Self { actor, writer: None, is_shared: false, is_login: false }
     }
 
-    /// A user whom the auth method `method` has just verified.
-    pub fn of_login(method: &str, identity: &str, origin: Origin) -> Self {
+    /// A user whom the auth method `method` has just verified, with the claim `sub` if it has one.
+    pub fn of_login(method: &str, user: &str, subject: Option<&str>, origin: Origin) -> Self {
         let mut author = Self { writer: Some(method.to_owned()), is_login: true, ..Self::at(origin) };
-        author.actor.identity = Some(bounded(format!("{identity} via {method}")));
+        author.actor.identity = Some(format!("{} via {}", bounded(user.to_owned()), bounded(method.to_owned())));
+        author.actor.subject = subject.map(|subject| bounded(subject.to_owned()));
         author
     }
 
@@ -99,6 +100,10 @@ impl Store {
         let Some(token) = self.tokens.get(accessor_id) else { return author };
         let login =
             self.history.logins.get(accessor_id).filter(|_| !token.auth_method.is_empty()).map(ToString::to_string);
+        if login.is_some() {
+            author.actor.subject = self.history.subjects.get(accessor_id).map(ToString::to_string);
+        }
+
         // Each login has a new token, which must not be a new share.
         let service = token.service_identities.first().filter(|_| token.login_node.is_some());
         author.writer = login.clone().or_else(|| service.map(|it| it.service_name.clone()));

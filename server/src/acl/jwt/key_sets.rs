@@ -4,9 +4,11 @@
 //! - Logins are unauthenticated, so together they fetch one source at most once per [`FETCH_INTERVAL`].
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Uri;
 use lictor_agent_core::http_client;
 use lictor_agent_core::jwt::KeySet;
 use lictor_runtime::Resolver;
@@ -104,6 +106,16 @@ impl KeySets {
     }
 }
 
+/// Whether a URL has TLS or stays on the machine.
+pub(in crate::acl) fn is_confidential(url: &str) -> bool {
+    let is_loopback = |host: &str| {
+        host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback())
+    };
+    url.parse::<Uri>().is_ok_and(|uri| {
+        url.starts_with("https://") || url.starts_with("http://") && uri.host().is_some_and(is_loopback)
+    })
+}
+
 #[derive(Deserialize)]
 struct Discovery {
     issuer: Option<String>,
@@ -120,6 +132,11 @@ async fn fetch(resolver: &Resolver, source: &Source) -> Result<Published, String
         // The method `jwt` needs none of them.
         endpoints = serde_json::from_slice(&body).unwrap_or_default();
         let body: Discovery = serde_json::from_slice(&body).map_err(|error| format!("{document}: {error}"))?;
+        // Whoever can replace the keys can log in as anyone. Nomad serves both documents without TLS.
+        if is_confidential(&url) && !is_confidential(&body.jwks_uri) {
+            return Err(format!("{document}: its jwks_uri {:.200} needs https://", body.jwks_uri));
+        }
+
         issuer = Some(body.issuer.filter(|it| !it.is_empty()).unwrap_or(url));
         url = body.jwks_uri;
     }

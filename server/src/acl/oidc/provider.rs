@@ -1,26 +1,29 @@
 //! The settings of an OpenID provider, and the requests to it.
 
-use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Bytes;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
-use http::{Request, Uri, request};
+use http::{Request, Response, Uri, request};
 use lictor_agent_core::http_client;
-use lictor_agent_core::jwt::audiences;
+use lictor_agent_core::jwt::{Claims, audiences};
 use lictor_runtime::Resolver;
 use lictor_types::ApiError;
 use lictor_types::acl::AuthMethod;
 use lictor_types::json::Opaque;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::State;
-use crate::acl::jwt::{self, Published};
+use super::response::{self, Rejection};
+use crate::acl::jwt::{self, Published, is_confidential};
 use crate::acl::login::Outsider;
 use crate::datacenter::ServerDatacenter;
 
-type Claims = Map<String, Value>;
+/// Timeout of a request for the userinfo that only names the user.
+const NAME_LIMIT: Duration = Duration::from_secs(2);
 
 /// The keys beside those of the method `jwt`.
 #[derive(Default, Deserialize)]
@@ -60,12 +63,13 @@ pub(in crate::acl) fn check(config: &Opaque) -> Result<(), String> {
     rules.iter().find(|(holds, _)| !holds).map_or_else(|| jwt::check(config), |(_, error)| Err((*error).into()))
 }
 
-/// Whether a URL has TLS or stays on the machine.
-fn is_confidential(url: &str) -> bool {
-    let is_loopback = |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
-    url.parse::<Uri>().is_ok_and(|uri| {
-        url.starts_with("https://") || url.starts_with("http://") && uri.host().is_some_and(is_loopback)
-    })
+/// How the client authenticates at the token endpoint.
+#[derive(Clone, Copy)]
+enum ClientAuth {
+    /// `client_secret_basic`.
+    Header,
+    /// `client_secret_post`, or a public client.
+    Body,
 }
 
 /// The provider of one login.
@@ -124,24 +128,45 @@ impl<'a> Provider<'a> {
         let tokens = self.exchange(&discovered, code).await?;
         let id_token = string(&tokens, "id_token").ok_or_else(|| failed("it returned no ID token"))?;
         let ServerDatacenter { logins, clock, .. } = self.datacenter;
-        let mut claims = jwt::verified_claims(self.resolver, &logins.keys, &self.jwt, id_token, clock.now()).await?;
+        let claims = jwt::verified_claims(self.resolver, &logins.keys, &self.jwt, id_token, clock.now()).await?;
         check_claims(&self.config, &self.state.nonce, &claims)?;
-        // Many providers leave groups out of the ID token. A failure denies, because a selector may exclude a group.
-        if let Some(url) = discovered.endpoints.userinfo_endpoint.as_deref().filter(|_| !self.jwt.is_complete(&claims))
-        {
-            let bearer = format!("Bearer {}", string(&tokens, "access_token").unwrap_or_default());
-            let request = Request::get(endpoint("userinfo", Some(url))?).header("authorization", bearer);
-            let user = self.send(request, String::new()).await?;
-            if user.get("sub") != claims.get("sub") {
-                return Err(failed("its userinfo is of another subject"));
+
+        let user = match discovered.endpoints.userinfo_endpoint.as_deref() {
+            // Many providers leave groups out of the ID token. A failure denies, because a selector may exclude a group.
+            Some(url) if !jwt::is_complete(&self.jwt, &claims) => self.userinfo(url, &tokens, &claims).await?,
+            // Okta reports only there whether it has verified the address. Without that, the subject names the user.
+            Some(url) if claims.contains_key("email") && !claims.contains_key("email_verified") => {
+                let user = tokio::time::timeout(NAME_LIMIT, self.userinfo(url, &tokens, &claims)).await;
+                user.ok().and_then(Result::ok).unwrap_or_default()
             }
-            claims = user.into_iter().chain(claims).collect();
-        }
+            _ => Claims::new(),
+        };
+
         if self.config.logs_claims {
-            let claims = json!(claims);
-            tracing::info!(%claims, "verified the claims of an OIDC login");
+            tracing::info!(claims = %json!(claims), userinfo = %json!(user), "verified the claims of an OIDC login");
         }
-        Ok(jwt::outsider(&self.jwt, &claims))
+        Ok(jwt::outsider(&self.jwt, &[&claims, &user]))
+    }
+
+    /// OpenID Connect Core, 5.3.
+    async fn userinfo(&self, url: &str, tokens: &Claims, id_token: &Claims) -> Result<Claims, ApiError> {
+        let access_token = string(tokens, "access_token").ok_or_else(|| failed("it returned no access token"))?;
+        let request =
+            Request::get(endpoint("userinfo", Some(url))?).header("authorization", format!("Bearer {access_token}"));
+        let (uri, response) = self.send(request, String::new()).await?;
+
+        let is_signed = response::header(&response, "content-type").starts_with("application/jwt");
+        let user = if is_signed && response.status().is_success() {
+            let token = String::from_utf8_lossy(response.body());
+            jwt::signed_claims(self.resolver, &self.datacenter.logins.keys, &self.jwt, &token).await?.0
+        } else {
+            response::read(uri, &response).map_err(|rejection| rejection.report(&[access_token]))?
+        };
+
+        if user.get("sub") != id_token.get("sub") {
+            return Err(failed("its userinfo is of another subject"));
+        }
+        Ok(user)
     }
 
     async fn discover(&self) -> Result<Arc<Published>, ApiError> {
@@ -152,7 +177,41 @@ impl<'a> Provider<'a> {
         }
     }
 
+    /// Discovery lists the methods of all clients, not the one that ours is registered for. So both are tried.
     async fn exchange(&self, Published { endpoints, .. }: &Published, code: &str) -> Result<Claims, ApiError> {
+        let url = endpoint("token", endpoints.token_endpoint.as_deref())?;
+        let secret = &self.config.client_secret;
+        let offers_header = endpoints
+            .token_endpoint_auth_methods_supported
+            .as_ref()
+            .is_none_or(|methods| methods.iter().any(|method| method == "client_secret_basic"));
+        let (first, second) = match (secret.is_empty(), offers_header) {
+            (true, _) => (ClientAuth::Body, None),
+            (false, true) => (ClientAuth::Header, Some(ClientAuth::Body)),
+            (false, false) => (ClientAuth::Body, Some(ClientAuth::Header)),
+        };
+
+        let rejection = match self.request_tokens(url, code, first).await? {
+            Ok(tokens) => return Ok(tokens),
+            Err(rejection) => rejection,
+        };
+        let Some(second) = second.filter(|_| rejection.may_concern_the_client()) else {
+            return Err(rejection.report(&[secret, code]));
+        };
+
+        self.request_tokens(url, code, second).await?.map_err(|other| {
+            // Either may have the cause, so the log gets both.
+            other.report(&[secret, code]);
+            rejection.report(&[secret, code])
+        })
+    }
+
+    async fn request_tokens(
+        &self,
+        url: &str,
+        code: &str,
+        auth: ClientAuth,
+    ) -> Result<Result<Claims, Rejection>, ApiError> {
         let Config { client_id, client_secret, .. } = &self.config;
         let verifier = self.state.verifier(&self.datacenter.seal);
         let mut fields = vec![
@@ -161,38 +220,33 @@ impl<'a> Provider<'a> {
             ("redirect_uri", &self.state.redirect_uri),
             ("code_verifier", &verifier),
         ];
-        let mut request = Request::post(endpoint("token", endpoints.token_endpoint.as_deref())?)
-            .header("content-type", "application/x-www-form-urlencoded");
-        let methods = endpoints.token_endpoint_auth_methods_supported.as_ref();
-        if !client_secret.is_empty() && methods.is_none_or(|all| all.iter().any(|it| it == "client_secret_basic")) {
-            let pair =
-                [client_id, client_secret].map(|it| String::from_iter(form_urlencoded::byte_serialize(it.as_bytes())));
-            request = request.header("authorization", format!("Basic {}", BASE64.encode(pair.join(":").as_bytes())));
-        } else {
-            fields.extend([("client_id", &**client_id), ("client_secret", client_secret)]);
+
+        let mut request = Request::post(url).header("content-type", "application/x-www-form-urlencoded");
+        match auth {
+            ClientAuth::Header => {
+                let encode = |part: &String| String::from_iter(form_urlencoded::byte_serialize(part.as_bytes()));
+                let pair = [client_id, client_secret].map(encode).join(":");
+                request = request.header("authorization", format!("Basic {}", BASE64.encode(pair.as_bytes())));
+            }
+            ClientAuth::Body => fields.extend([("client_id", &**client_id), ("client_secret", client_secret)]),
         }
-        self.send(request, form(&fields)).await
+
+        let (uri, response) = self.send(request, form(&fields)).await?;
+        Ok(response::read(uri, &response))
     }
 
-    async fn send(&self, request: request::Builder, body: String) -> Result<Claims, ApiError> {
+    async fn send(&self, request: request::Builder, body: String) -> Result<(Uri, Response<Bytes>), ApiError> {
         let uri = request.uri_ref().cloned().unwrap_or_default();
-        let tls = (uri.scheme_str() == Some("https"))
-            .then(|| lictor_client::one_shot::tls_config(self.jwt.source().roots()?));
-        let tls = tls.transpose().map_err(failed)?.map(|config| (config, ""));
-        // The provider has named the address, as in a redirect.
-        let response =
-            http_client::exchange(self.resolver, tls, request.header("accept", "application/json"), body, true)
-                .await
-                .map_err(failed)?;
-        let status = response.status();
-        let body: Claims = serde_json::from_slice(response.body())
-            .map_err(|_| failed(format!("{uri} returned {status} without JSON")))?;
-        if status.is_success() {
-            return Ok(body);
+        let mut tls = None;
+        if uri.scheme_str() == Some("https") {
+            let roots = self.jwt.source().roots().map_err(failed)?;
+            tls = Some((lictor_client::one_shot::tls_config(roots).map_err(failed)?, ""));
         }
-        // Its description may quote the request, and the caller is anonymous.
-        let error = string(&body, "error").unwrap_or_default();
-        Err(ApiError::permission_denied(format!("the OIDC provider's {uri} returned {status}: {error:.60}")))
+
+        // The provider has named the address, as in a redirect.
+        let request = request.header("accept", "application/json");
+        let response = http_client::exchange(self.resolver, tls, request, body, true).await.map_err(failed)?;
+        Ok((uri, response))
     }
 }
 

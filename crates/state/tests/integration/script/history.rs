@@ -12,7 +12,7 @@ pub(super) fn write() -> (Vec<ByteVec>, Store) {
     let mut origin = Origin::default();
     origin.address = Some([192, 0, 2, 1].into());
     origin.agent = Some("n1".into());
-    let author = Author::of_login("sso", "ann", origin);
+    let author = Author::of_login("sso", "ann", None, origin);
     let commands = [
         Command::AclSet(AclSet { row: AclRow::Token(token.into()), create: true, lifetime_nanos: None }.into()),
         Command::Kv(KvCommand { verb: KvVerb::Set, key: "a".into(), value: vec![1], flags: 0 }),

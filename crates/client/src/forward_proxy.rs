@@ -1,31 +1,32 @@
-//! Reaches the API server through an HTTP or SOCKS5 proxy, which is chosen as kubectl chooses it.
+//! Reaches a server through an HTTP or SOCKS5 proxy, which the environment selects as it does for Go's programs.
 
 use std::io;
 use std::net::IpAddr;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::TryFutureExt;
 use http::{HeaderValue, Uri};
+use hyper::rt::{Read, Write};
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
-use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
-use lictor_runtime::{Resolver, error_chain};
+use lictor_runtime::error_chain;
+use lictor_runtime::transport::Boxed;
 use percent_encoding::percent_decode_str;
-use tokio::net::TcpStream;
 use tower::ServiceExt;
-
-use super::{dial, port};
-use crate::{Error, Result};
 
 /// A proxy. It has no `Debug`, because it may hold a password.
 #[derive(Clone)]
-pub(super) struct Proxy {
-    /// Without the credentials.
-    address: Uri,
-    is_socks: bool,
+#[non_exhaustive]
+pub struct Proxy {
+    /// Without the credentials. Its scheme is `https` if the proxy itself needs TLS, and otherwise `http`.
+    pub address: Uri,
+    pub is_socks: bool,
     credentials: Option<(String, String)>,
 }
 
 /// The URL of the proxy for `server`, from `HTTPS_PROXY` or `HTTP_PROXY` and `NO_PROXY`.
-pub(super) fn from_environment(server: &Uri, read: impl Fn(&str) -> Option<String>) -> Option<String> {
+pub fn from_environment(server: &Uri, read: impl Fn(&str) -> Option<String>) -> Option<String> {
     let either = |name: &str| [name, &name.to_lowercase()].into_iter().filter_map(&read).find(|it| !it.is_empty());
     let host = server.host()?.trim_matches(['[', ']']).to_lowercase();
     let is_local = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
@@ -48,47 +49,65 @@ fn is_excepted(entry: &str, host: &str, port: u16) -> bool {
     entry == "*" || entry == host || (!domain.is_empty() && host.ends_with(&format!(".{domain}")))
 }
 
+/// The port of `uri`, or that of its scheme.
+pub fn port(uri: &Uri) -> u16 {
+    uri.port_u16().unwrap_or(if uri.scheme_str() == Some("http") { 80 } else { 443 })
+}
+
 impl Proxy {
-    /// Returns `None` for a scheme other than `http` and `socks5`.
-    pub(super) fn parse(url: &str) -> Result<Option<Self>> {
+    /// Returns `None` for a scheme other than `http`, `https` and `socks5`.
+    ///
+    /// # Errors
+    /// `url` is invalid.
+    pub fn parse(url: &str) -> Result<Option<Self>, &'static str> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
-        let (is_socks, default_port) = match scheme {
-            "http" => (false, 80),
-            "socks5" | "socks5h" => (true, 1080),
+        let (scheme, is_socks, default_port) = match scheme {
+            "http" => ("http", false, 80),
+            "https" => ("https", false, 443),
+            "socks5" | "socks5h" => ("http", true, 1080),
             _ => return Ok(None),
         };
+
         let (credentials, authority) = rest.rsplit_once('@').map_or((None, rest), |(user, host)| (Some(user), host));
         let decode = |part: &str| percent_decode_str(part).decode_utf8_lossy().into_owned();
-        let credentials = credentials.map(|it| it.split_once(':').unwrap_or((it, "")));
-        let address = format!("http://{authority}")
-            .parse::<Uri>()
-            .ok()
-            .and_then(|uri| format!("http://{}:{}", uri.host()?, uri.port_u16().unwrap_or(default_port)).parse().ok());
-        let address = address.ok_or_else(|| Error::new("invalid proxy URL: check proxy-url and HTTPS_PROXY"))?;
+        let credentials = credentials.map(|pair| pair.split_once(':').unwrap_or((pair, "")));
         let credentials = credentials.map(|(user, password)| (decode(user), decode(password)));
+
+        let with_port =
+            |uri: Uri| format!("{scheme}://{}:{}", uri.host()?, uri.port_u16().unwrap_or(default_port)).parse().ok();
+        let address = format!("http://{authority}").parse().ok().and_then(with_port).ok_or("invalid proxy URL")?;
         Ok(Some(Self { address, is_socks, credentials }))
     }
 
-    /// Opens a tunnel to `server`, whose name the proxy resolves.
-    pub(super) async fn connect(self, resolver: Resolver, server: Uri) -> io::Result<TokioIo<TcpStream>> {
-        let Self { address, is_socks, credentials } = self;
-        let dialer = tower::service_fn(move |uri: Uri| dial(resolver.clone(), uri, "the proxy"));
-        let tunnel = if is_socks {
-            let mut socks = SocksV5::new(address.clone(), dialer);
-            if let Some((user, password)) = credentials {
+    /// The value of `Proxy-Authorization`, if the proxy's URL has credentials.
+    pub fn authorization(&self) -> Option<HeaderValue> {
+        let (user, password) = self.credentials.as_ref()?;
+        HeaderValue::try_from(format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))).ok()
+    }
+
+    /// Opens a tunnel to `server`, whose name the proxy resolves. `stream` is connected to the proxy.
+    ///
+    /// # Errors
+    /// The proxy has refused or closed the tunnel.
+    pub fn tunnel<S>(&self, stream: S, server: Uri) -> Boxed<'static, Result<S, String>>
+    where
+        S: Read + Write + Unpin + Send + 'static,
+    {
+        let mut stream = Some(stream);
+        let dialer = tower::service_fn(move |_| std::future::ready(stream.take().ok_or(io::Error::other("closed"))));
+        if self.is_socks {
+            let mut socks = SocksV5::new(self.address.clone(), dialer);
+            if let Some((user, password)) = self.credentials.clone() {
                 socks = socks.with_auth(user, password);
             }
-            socks.oneshot(server).await.map_err(|error| error.to_string())
-        } else {
-            let mut tunnel = Tunnel::new(address.clone(), dialer);
-            if let Some((user, password)) = credentials {
-                let encoded = data_encoding::BASE64.encode(format!("{user}:{password}").as_bytes());
-                tunnel = tunnel.with_auth(HeaderValue::try_from(format!("Basic {encoded}")).map_err(io::Error::other)?);
-            }
-            tunnel.oneshot(server).await.map_err(|error| error_chain::format(&error))
-        };
-        let proxy = address.authority().map(ToString::to_string).unwrap_or_default();
-        tunnel.map_err(|cause| io::Error::other(format!("cannot reach the API server through {proxy}: {cause}")))
+            return Box::pin(socks.oneshot(server).map_err(|error| error.to_string()));
+        }
+
+        let mut tunnel = Tunnel::new(self.address.clone(), dialer);
+        if let Some(authorization) = self.authorization() {
+            tunnel = tunnel.with_auth(authorization);
+        }
+        Box::pin(tunnel.oneshot(server).map_err(|error| error_chain::format(&error)))
     }
 }
 
@@ -121,8 +140,8 @@ mod tests {
     #[test]
     fn url_gets_the_defaults_of_its_scheme_and_errors_hide_its_password() {
         let parse = |url| Proxy::parse(url).unwrap().map(|it| (it.address.port_u16().unwrap(), it.is_socks));
-        let parsed = ["proxy:3128", "http://proxy/", "socks5://a:b@[::1]", "https://proxy"].map(parse);
-        assert_eq!(parsed, [Some((3128, false)), Some((80, false)), Some((1080, true)), None]);
-        assert!(Proxy::parse("http://a:secret@in valid").is_err_and(|error| !error.to_string().contains("secret")));
+        let parsed = ["proxy:3128", "http://proxy/", "socks5://a:b@[::1]", "https://proxy", "ftp://proxy"].map(parse);
+        assert_eq!(parsed, [Some((3128, false)), Some((80, false)), Some((1080, true)), Some((443, false)), None]);
+        assert!(Proxy::parse("http://a:secret@in valid").is_err_and(|error| !error.contains("secret")));
     }
 }
