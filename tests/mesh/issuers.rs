@@ -111,6 +111,46 @@ async fn wrong_chain_is_rejected_and_other_certificates_of_the_root_have_no_iden
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chain_is_read_as_a_path_in_the_forms_of_real_pkis() {
+    let cluster = start(&[]).await;
+    let host = &cluster.agent.address;
+    let p521 = "-newkey ec -pkeyopt ec_paramgen_curve:P-521 -sha512";
+    let sign = |ca: &str, days: u32| {
+        format!("openssl x509 -req -CA {ca}.crt -CAkey {ca}.key -days {days} -copy_extensions copy -sha512")
+    };
+
+    // The root restricts an intermediate that permits everything.
+    let company = Company::new(&format!("{p521} -days 30 -addext 'nameConstraints=permitted;URI:.example.com'"));
+    let below_root = format!(
+        "openssl req -new -newkey rsa:2048 -nodes -keyout sub.key -subj /CN=Sub -addext basicConstraints=CA:TRUE | {} > sub.crt
+        lictor connect ca csr | {} > mesh.crt; lictor connect ca install root.crt sub.crt mesh.crt",
+        sign("root", 365),
+        sign("sub", 365)
+    );
+    assert!(company.shell(host, &below_root).expect_err("its constraints").contains("name constraints"));
+
+    // The bundle begins with an expired copy of the root.
+    let company = Company::new(&format!("{p521} -addext 'nameConstraints=permitted;DNS:.example.com'"));
+    let first = format!(
+        "openssl x509 -in root.crt -key root.key -days -1 > expired.crt
+        lictor connect ca csr | {} -outform DER > first.cer
+        openssl crl2pkcs7 -nocrl -certfile expired.crt -certfile root.crt -outform DER > roots.p7b
+        lictor connect ca install roots.p7b first.cer 2>&1",
+        sign("root", 365)
+    );
+    let printed = company.shell(host, &first).expect("it is installed");
+    assert!(printed.contains("is active") && printed.contains("permit DNS:.consul"), "{printed}");
+
+    // A renewal retains the key, so the first certificate fits each later request.
+    let install_first = "lictor connect ca csr; lictor connect ca install roots.p7b first.cer";
+    assert!(company.shell(host, install_first).expect_err("no renewal").contains("it is the active certificate"));
+    let shorter = format!("lictor connect ca csr | {} | lictor connect ca install root.crt - 2>&1", sign("root", 90));
+    assert!(company.shell(host, &shorter).expect("a renewal").contains("lasts no longer"));
+    company.sign(host, "-days 400").expect("a renewal");
+    assert!(company.shell(host, install_first).expect_err("the earlier one").contains("older than the active"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute: left to --full"]
 async fn peers_under_one_root_fail_no_call() {
     let [east, west] = crate::peering::peered("tcp").await;

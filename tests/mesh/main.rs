@@ -1,5 +1,6 @@
 //! `lictor dev` as a new user sees it: startup, the six suggested commands, and shutdown.
 
+mod chains;
 mod cluster;
 mod datacenters;
 mod demo;
@@ -14,6 +15,7 @@ mod migration;
 mod peering;
 mod sockets;
 mod traffic;
+mod vault;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

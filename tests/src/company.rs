@@ -1,5 +1,6 @@
 //! A company's offline root, run with `openssl`.
 
+use std::path::Path;
 use std::process::Command;
 
 use crate::process::{START_LIMIT, lictor};
@@ -15,6 +16,11 @@ impl Company {
         let root = "openssl req -x509 -newkey rsa:2048 -nodes -subj /DC=test/DC=example/CN=Company -days 900";
         company.shell("", &format!("{root} -keyout root.key -out root.crt {arguments}")).expect("a root");
         company
+    }
+
+    /// The directory.
+    pub fn path(&self) -> &Path {
+        self.0.path()
     }
 
     /// Runs a script in the directory. Its `lictor` calls the agent on `host`.

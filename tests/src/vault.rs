@@ -9,8 +9,12 @@ pub const ROOT_TOKEN: &str = "root-of-the-test";
 /// All that the manual grants to the servers.
 pub const POLICY: &str = r#"path "pki/root/sign-intermediate" { capabilities = ["update"] }"#;
 
-/// The binary. The first call installs it.
+/// The binary that `LICTOR_VAULT` names, or else conda-forge's, which the first call installs.
 pub fn binary() -> Result<PathBuf, String> {
+    if let Some(given) = std::env::var_os("LICTOR_VAULT") {
+        return Ok(given.into());
+    }
+
     conda::program(&child::cache(), "vault", "2.0.1", "vault")
 }
 

@@ -110,7 +110,13 @@ async fn set_config(api: &Api, expected: &Value) -> Result<Output, Failure> {
     let bytes = serde_json::to_vec(expected).map_err(Failure::because("Error setting CA configuration"))?;
     let set = api.client().put_bytes("/v1/connect/ca/configuration", &[], bytes.into()).await;
     set.map_err(Failure::because("Error setting CA configuration"))?;
-    Ok(Output::line("Configuration updated!"))
+
+    // Vault has just signed. The change has succeeded even if its warnings cannot be read.
+    let mut warnings = None;
+    if lictor_config::decode::text_field(expected, "Provider") == lictor_types::issuer::VAULT {
+        warnings = issuer::status(api).await.ok().and_then(|status| status.warnings);
+    }
+    Ok(Output::line("Configuration updated!").with_warnings(warnings.unwrap_or_default()))
 }
 
 async fn roots(api: &Api, pem: bool) -> Result<Output, Failure> {

@@ -9,6 +9,8 @@
 //! - Credentials and roots are read at each handshake. Session resumption would skip that, so it is disabled.
 //! - No secret shows in `Debug`, in an error or in a log line.
 
+#[doc(hidden)]
+pub mod bundle;
 pub mod ca_error;
 pub mod cert_info;
 mod compat;

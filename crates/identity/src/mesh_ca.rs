@@ -34,7 +34,7 @@ use crate::spiffe::{SpiffeId, TrustDomain};
 
 pub use custom_root::RootPair;
 #[doc(hidden)]
-pub use issued::is_same_anchor;
+pub use issued::{is_same_anchor, issuance_of};
 
 /// Default root lifetime (Consul's `RootCertTTL`).
 const ROOT_LIFETIME: Duration = Duration::from_secs(87_600 * 60 * 60);

@@ -68,7 +68,13 @@ impl Store {
     /// The state as a release without the history of changes has it.
     pub(crate) fn without_history(&self) -> Self {
         let strip = |it: &Arc<Staged>| Arc::new(Staged { store: it.store.without_history(), ..Staged::clone(it) });
-        Self { history: Default::default(), staged: self.staged.as_ref().map(strip), ..self.clone() }
+        let mut state = Self { history: Default::default(), staged: self.staged.as_ref().map(strip), ..self.clone() };
+
+        // A server of 0.4.0 drops these too.
+        if let Some(issuer) = &mut state.cluster.issuer {
+            Arc::make_mut(issuer).warnings = None;
+        }
+        state
     }
 
     pub(crate) fn restore_part(&mut self, commit: &mut Commit, part: &RestorePart) -> Result<Effect, ApiError> {

@@ -32,6 +32,9 @@ pub struct Issuer {
     /// Why the leader's last attempt failed.
     #[n(3)]
     pub error: String,
+    /// About the last chain that was accepted. A server of 0.4.0 drops them, so they are not in the state hash.
+    #[n(4)]
+    pub warnings: Option<Vec<String>>,
 }
 
 /// A signing request with its key.
@@ -142,4 +145,8 @@ pub struct IssuerStatus {
     #[n(8)]
     #[serde(skip)]
     pub vault: String,
+    /// See [`Issuer::warnings`].
+    #[n(9)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warnings: Option<Vec<String>>,
 }

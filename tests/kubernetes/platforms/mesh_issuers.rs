@@ -16,6 +16,7 @@ use crate::{
 const ISSUER: &str = "/v1/connect/ca/issuer";
 /// The control plane's node, as pods reach it.
 const NODE_ADDRESS: &str = "10.240.0.1";
+const APPROVAL_SECONDS: u64 = 600;
 
 /// In the tutorial's shop, the operator requests a certificate and installs it, and a call then passes with the new chain.
 pub(crate) fn signed_request_reaches_the_sidecars(fixture: &Fixture) -> Outcome {
@@ -28,6 +29,7 @@ pub(crate) fn signed_request_reaches_the_sidecars(fixture: &Fixture) -> Outcome 
     let csr = harness.eventually("a CertificateRequest", seconds(60), || {
         harness.kubectl(&["get", "-n", SYSTEM, &request, "-o", "go-template={{base64decode .spec.request}}"])
     })?;
+    has_message(fixture, "it awaits approval")?;
     let sign = "openssl x509 -req -CA root.crt -CAkey root.key -days 365 -copy_extensions copy -out mesh.crt";
     company.shell("", &format!("echo '{csr}' | {sign}"))?;
     let encoded = |file: &str| company.shell("", &format!("base64 -w0 {file}"));
@@ -60,6 +62,45 @@ pub(crate) fn cert_manager_signs(fixture: &Fixture) -> Outcome {
             manifests::object("cert-manager.io/v1", "Issuer", SYSTEM, "company", json!({"ca": {"secretName": "company"}})),
         ]))
     })
+}
+
+/// A person approves the request after ten minutes, and denies the next one.
+pub(crate) fn cert_manager_waits_for_approval(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
+    let controllers = start(fixture, &format!("{} -without-approver", super::build(".", "cert-manager")?))?;
+    let request = format!("certificaterequest/{DATACENTER}-mesh-ca");
+    let uid = || harness.kubectl(&["get", "-n", SYSTEM, &request, "-ojsonpath={.metadata.uid}"]);
+    let decide = |decision: &str, message: &str| {
+        let condition = json!({"type": decision, "status": "True", "reason": "Reviewed", "message": message});
+        let patch = json!({"status": {"conditions": [condition]}}).to_string();
+        harness.kubectl(&["patch", "-n", SYSTEM, &request, "--subresource=status", "--type=merge", "-p", &patch])
+    };
+
+    // The previous phase has left a request open.
+    has_message(fixture, "it awaits approval")?;
+    let first = uid()?;
+    let timeout = format!("--timeout={APPROVAL_SECONDS}s");
+    let deletion = ["kubectl", "wait", "-n", SYSTEM, &request, "--for=delete", &timeout];
+    if harness.run(seconds(APPROVAL_SECONDS + 30), &deletion).is_ok() || uid()? != first {
+        return Err("the request was replaced while it waited".into());
+    }
+
+    has_message(fixture, "it awaits approval")?;
+    decide("Approved", "by the PKI team")?;
+    harness.eventually("the certificate", seconds(90), || {
+        let status = fixture.get_json(ISSUER)?;
+        if status["Request"] == "" && status["Installing"] == false { Ok(()) } else { Err(status.to_string()) }
+    })?;
+
+    put(fixture, &format!("{ISSUER}/request"), &json!({}))?;
+    harness.eventually(
+        "the next request",
+        seconds(90),
+        || if uid()? == first { Err(first.clone()) } else { Ok(()) },
+    )?;
+    decide("Denied", "ticket 4711 is missing")?;
+    has_message(fixture, "Denied=True (Reviewed): ticket 4711 is missing")?;
+    controllers.stop(harness).map(drop)
 }
 
 pub(crate) fn vault_signs_after_a_kubernetes_login(fixture: &Fixture) -> Outcome {

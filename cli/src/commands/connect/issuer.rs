@@ -36,7 +36,7 @@ pub(crate) struct RequestFlags {
 
 #[derive(Args)]
 pub(crate) struct InstallFlags {
-    /// PEM files with the signed certificate and those of its issuers, or - for stdin.
+    /// Files with the signed certificate and those of its issuers, as PEM, DER or PKCS #7, or - for stdin.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<String>,
     #[command(flatten)]
@@ -70,16 +70,13 @@ pub(super) async fn run(command: IssuerCommand) -> Result<Output, Failure> {
         }
         IssuerCommand::Install(flags) => {
             let api = Api::connect(&flags.api)?;
-            let read = |file: &String| {
-                crate::input::text(
-                    file,
-                    &crate::input::named(file).map_err(Failure::because("Error reading the chain"))?,
-                )
-            };
-            let chain = flags.files.iter().map(read).collect::<Result<Vec<_>, _>>()?.join("\n");
-            if chain.contains("PRIVATE KEY") {
-                return Err(Failure::new("A file contains a private key, so nothing was sent: name only certificates"));
+            let mut chain = String::new();
+            for file in &flags.files {
+                let bytes = crate::input::named(file).map_err(Failure::because("Error reading the chain"))?;
+                let unfit = Failure::because(format!("Nothing was sent, because {file} cannot be used"));
+                chain += &lictor_identity::bundle::to_pem(&bytes).map_err(unfit)?;
             }
+
             put(&api, "chain", json!({ "Chain": chain })).await?;
             await_activation(&api).await
         }
@@ -91,7 +88,7 @@ fn is_automatic(status: &IssuerStatus) -> bool {
     status.provider == issuer::VAULT || !status.name.is_empty()
 }
 
-async fn status(api: &Api) -> Result<IssuerStatus, Failure> {
+pub(super) async fn status(api: &Api) -> Result<IssuerStatus, Failure> {
     let status: Option<_> = api.get(issuer::PATH, &[]).await.map_err(Failure::because("Error reading the issuer"))?;
     let mut built_in = IssuerStatus::default();
     built_in.provider = lictor_config::ca::PROVIDER.into();
@@ -119,11 +116,10 @@ async fn put(api: &Api, resource: &str, body: Value) -> Result<(), Failure> {
 async fn await_activation(api: &Api) -> Result<Output, Failure> {
     let deadline = Instant::now() + ACTIVATION_LIMIT;
     while Instant::now() < deadline {
-        let IssuerStatus { request, installing, error, not_after, renew_at, .. } = status(api).await?;
+        let IssuerStatus { request, installing, error, not_after, renew_at, warnings, .. } = status(api).await?;
         if request.is_empty() && !installing {
-            return Ok(Output::line(format!(
-                "The certificate is active until {not_after}. Its renewal is due at {renew_at}."
-            )));
+            let message = format!("The certificate is active until {not_after}. Its renewal is due at {renew_at}.");
+            return Ok(Output::line(message).with_warnings(warnings.unwrap_or_default()));
         }
         if !error.is_empty() {
             return Err(Failure::new(format!("The request stays open: {error}")));

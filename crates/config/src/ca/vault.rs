@@ -12,7 +12,14 @@ use crate::decode::{self, Names};
 /// Whoever sets the configuration also chooses where the file is sent, so no other file of a server may be named.
 const TOKEN_DIRECTORY: &str = "/var/run/secrets";
 /// The login parameters that are no secrets.
-const PUBLIC_PARAMS: [&str; 2] = ["role", "token_path"];
+const PUBLIC_PARAMS: [&str; 4] = ["role", "token_path", "role_id_file_path", "secret_id_file_path"];
+/// Each type of login with a parameter, and the parameter that names a file for it.
+const FILE_PARAMS: [(&str, &str, &str); 3] = [
+    ("kubernetes", "jwt", "token_path"),
+    ("approle", "role_id", "role_id_file_path"),
+    ("approle", "secret_id", "secret_id_file_path"),
+];
+const SERVICE_ACCOUNT_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
 /// How to reach Vault or OpenBao. It has no `Debug`, because it holds secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +64,28 @@ pub struct VaultAuth {
     pub params: BTreeMap<String, String>,
 }
 
+impl VaultAuth {
+    /// Each parameter of a login that is not set, with the file to read it from.
+    pub fn files(&self) -> Vec<(&'static str, &str)> {
+        let mut files = Vec::new();
+        for (kind, name, path) in FILE_PARAMS {
+            let default = (name == "jwt").then_some(SERVICE_ACCOUNT_TOKEN);
+            if kind == self.kind && !self.params.contains_key(name) {
+                files.extend(self.params.get(path).map(String::as_str).or(default).map(|file| (name, file)));
+            }
+        }
+
+        files
+    }
+
+    /// The parameters of a login that are set, without those that name files.
+    pub fn values(&self) -> BTreeMap<String, String> {
+        let mut values = self.params.clone();
+        values.retain(|name, _| FILE_PARAMS.iter().all(|(_, _, path)| path != name));
+        values
+    }
+}
+
 impl VaultConfig {
     /// Removes its keys from `config`, which leaves those of every provider.
     pub fn take_from(config: &mut Value) -> Result<Self, ApiError> {
@@ -87,9 +116,9 @@ impl VaultConfig {
         }
         let is_allowed =
             |path: &Path| path.starts_with(TOKEN_DIRECTORY) && path.components().all(|it| it != Component::ParentDir);
-        match auth.params.get("token_path") {
-            Some(path) if !is_allowed(Path::new(path)) => Err(format!("reads token_path only under {TOKEN_DIRECTORY}")),
-            _ => Ok(()),
+        match auth.files().into_iter().find(|(_, file)| !is_allowed(Path::new(file))) {
+            Some((name, _)) => Err(format!("reads the file of {name} only under {TOKEN_DIRECTORY}")),
+            None => Ok(()),
         }
     }
 

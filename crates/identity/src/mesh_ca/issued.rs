@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use lictor_runtime::Rng;
 use rcgen::{KeyIdMethod, KeyPair};
+use time::OffsetDateTime;
 
 use super::issuer_chain::{self, IssuerChain};
 use super::{CaShape, Maker, MeshCa, Root, algorithm};
@@ -49,7 +50,8 @@ impl MeshCa {
         Ok(SigningRequest { csr_pem: params.serialize_request(&key)?.pem()?, key_pem: pki::key_to_pem(&key) })
     }
 
-    /// The successor of this CA, from an issuer's response for `key_pem`. It must stay valid for `leaf_lifetime`.
+    /// The successor of this CA, from an issuer's response for `key_pem`, and the warnings about it. It must stay valid
+    /// for `leaf_lifetime`.
     #[doc(hidden)]
     pub fn with_issued(
         &self,
@@ -58,9 +60,11 @@ impl MeshCa {
         leaf_lifetime: Duration,
         now: SystemTime,
         rng: &dyn Rng,
-    ) -> Result<Self, Box<dyn Error>> {
+    ) -> Result<(Self, Vec<String>), Box<dyn Error>> {
         let key = pki::key_from_pem(WHAT, key_pem)?;
-        let chain = IssuerChain::verify(chain_pem, &key, &self.trust_domain, now..now + leaf_lifetime)?;
+        let mut chain = IssuerChain::verify(chain_pem, &key, &self.trust_domain, now..now + leaf_lifetime)?;
+        chain.warnings.extend(self.check_is_newer(&chain)?);
+
         let maker = self.maker(now, rng);
         let mut params = maker.params("pri", 2)?;
         params.distinguished_name = chain.subject;
@@ -73,7 +77,31 @@ impl MeshCa {
         let intermediate = SigningPair::from_pem(WHAT, &presented, key_pem)?;
         let next = Self { trust_domain: self.trust_domain.clone(), root: Root::Own(Box::new(root)), intermediate };
         maker.try_out(&next)?;
-        Ok(next)
+        Ok((next, chain.warnings))
+    }
+
+    /// A renewal retains the key, so an earlier certificate fits its request too. Warns of a new one that expires sooner.
+    fn check_is_newer(&self, chain: &IssuerChain) -> Result<Option<String>, Box<dyn Error>> {
+        let active_until = self.own_root()?.not_after;
+        if !self.is_issued() || chain.not_after > active_until {
+            return Ok(None);
+        }
+
+        let active = pki::certificate_from_pem(WHAT, self.intermediate_pem())?;
+        let active = pki::parse_certificate(WHAT, &active)?;
+        let offered = pki::certificate_from_pem(WHAT, &chain.pem)?;
+        let offered = pki::parse_certificate(WHAT, &offered)?;
+        if offered.as_raw() == active.as_raw() {
+            return Err("it is the active certificate: have the issuer sign the open request".into());
+        }
+
+        let is_renewal = offered.issuer() == active.issuer() && offered.public_key() == active.public_key();
+        if is_renewal && offered.validity().not_before < active.validity().not_before {
+            return Err("it is older than the active certificate: have the issuer sign the open request".into());
+        }
+
+        let expiry = OffsetDateTime::from(active_until);
+        Ok(Some(format!("the chain lasts no longer than the one that it replaces, which expires at {expiry}")))
     }
 
     /// Fails if the issuer's path length leaves no room for the CA of a secondary datacenter.
@@ -88,6 +116,15 @@ impl MeshCa {
     fn maker<'a>(&'a self, now: SystemTime, rng: &'a dyn Rng) -> Maker<'a> {
         Maker { shape: CaShape::default(), trust_domain: &self.trust_domain, datacenter: "", now, rng }
     }
+}
+
+/// The issuer, serial number and expiry of the mesh's certificate, which `pem` begins with.
+#[doc(hidden)]
+pub fn issuance_of(pem: &str) -> Option<[String; 3]> {
+    let der = pki::certificate_from_pem(WHAT, pem).ok()?;
+    let certificate = pki::parse_certificate(WHAT, &der).ok()?;
+    let expiry = OffsetDateTime::from(pki::validity_of(&certificate).1);
+    Some([certificate.issuer().to_string(), certificate.raw_serial_as_string(), expiry.to_string()])
 }
 
 /// Whether two roots verify the same certificates while both are valid.

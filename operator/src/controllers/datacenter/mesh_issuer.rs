@@ -4,15 +4,17 @@
 //! - A failure here never fails the reconcile. It is reported in the condition `MeshIssuerReady`.
 //! - The servers decide when to renew, and verify the chain. The operator sees no key.
 
-use std::time::{Duration, SystemTime};
+mod request;
+
+use std::time::SystemTime;
 
 use http::Method;
 use k8s_openapi::ByteString;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, PostParams};
 use kube::{Api, ResourceExt};
 use lictor_crds::v1alpha1::IssuerRef;
+use lictor_types::Timestamp;
 use lictor_types::issuer::{self, IssuerStatus};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::conditions::Condition;
@@ -22,12 +24,13 @@ use crate::k8s::digest::digest;
 use crate::k8s::error::chain;
 use crate::k8s::names::owned_metadata;
 use crate::servers::ServerError;
+use request::State;
 
 const CONDITION: &str = "MeshIssuerReady";
 /// Annotation with a digest of the spec that was requested, which a webhook may have added to.
 const REQUESTED: &str = "lictor.dev/issued-for";
-/// cert-manager never retries a request that has failed, so it is replaced at this age.
-const RETRY_AFTER: Duration = Duration::from_secs(300);
+/// Annotation with the number of requests for the same spec that have failed.
+const FAILURES: &str = "lictor.dev/earlier-failures";
 
 pub(super) async fn sync(pass: &Pass<'_>, outcome: &mut Outcome) {
     let desired = pass.datacenter.spec.mesh_issuer_ref.as_ref();
@@ -60,7 +63,10 @@ fn describe(status: &IssuerStatus) -> Condition {
         _ if !status.error.is_empty() => failed(format!("{}; {current}", status.error)),
         _ if !status.request.is_empty() => pending(format!("a signing request awaits the issuer; {current}")),
         _ if status.installing || status.not_after.is_empty() => pending(current),
-        _ => Condition::new(CONDITION, true, "Issued", current),
+        _ => {
+            let warnings = status.warnings.iter().flatten().map(|warning| format!("; warning: {warning}"));
+            Condition::new(CONDITION, true, "Issued", current + &String::from_iter(warnings))
+        }
     }
 }
 
@@ -92,37 +98,51 @@ async fn request(pass: &Pass<'_>, name: &str, spec: Value) -> Result<String, Str
     let requests = Api::<DynamicObject>::namespaced_with(pass.context.client.clone(), &pass.names.namespace, &resource);
     let unavailable = |error: kube::Error| format!("{error}; check that cert-manager is installed and running");
     let requested = digest(&spec);
+
+    let mut failures = 0;
     if let Some(stored) = requests.get_opt(name).await.map_err(unavailable)? {
         if !pass.owns(&stored.metadata) {
             return Err("it belongs to something else: delete it".into());
         }
+
+        // Any other one is of an earlier renewal or issuer.
         if stored.annotations().get(REQUESTED) == Some(&requested) {
-            let progress = install(pass, &stored.data["status"]).await;
-            if progress.is_ok()
-                || stored.creation_timestamp().is_none_or(|it| pass.now < SystemTime::from(it.0) + RETRY_AFTER)
-            {
-                return progress;
+            let (cause, since) = match State::from_status(&stored.data["status"])? {
+                State::Pending(progress) => return Ok(progress),
+                State::Failed { cause, since } => (cause, since),
+                State::Issued { chain, since } => match install(pass, &chain).await? {
+                    None => return Ok("signed".into()),
+                    Some(rejection) => (rejection, since),
+                },
+            };
+
+            let earlier = stored.annotations().get(FAILURES).and_then(|count| count.parse().ok()).unwrap_or(0);
+            let created = stored.creation_timestamp().map(|time| SystemTime::from(time.0));
+            let retry_at = request::retry_time(since.or(created).unwrap_or(pass.now), earlier);
+            if pass.now < retry_at {
+                let retry_at = Timestamp::from(retry_at).to_rfc3339();
+                return Err(format!("{cause}; it is replaced at {retry_at}, or when you delete it"));
             }
+            failures = earlier.saturating_add(1);
         }
+
         requests.delete(name, &apply::same_uid(stored.uid())).await.map_err(unavailable)?;
     }
+
     let mut object = DynamicObject::new(name, &resource).data(json!({ "spec": spec }));
     object.metadata = owned_metadata(pass.datacenter, name.to_owned());
-    object.annotations_mut().insert(REQUESTED.into(), requested);
+    object.annotations_mut().extend([(REQUESTED.into(), requested), (FAILURES.into(), failures.to_string())]);
     requests.create(&PostParams::default(), &object).await.map_err(unavailable)?;
     Ok("created".into())
 }
 
-async fn install(pass: &Pass<'_>, status: &Value) -> Result<String, String> {
-    let pem = |field: &str| String::from_utf8(ByteString::deserialize(&status[field]).ok()?.0).ok();
-    if let Some(certificate) = pem("certificate") {
-        let chain = format!("{certificate}\n{}", pem("ca").unwrap_or_default());
-        return write(pass, Method::PUT, "/chain", json!({ "Chain": chain })).await.map(|()| "signed".into());
+/// Returns why the servers reject the chain, if they do. After any other error, the same chain is sent again.
+async fn install(pass: &Pass<'_>, pem: &str) -> Result<Option<String>, String> {
+    match send(pass, Method::PUT, "/chain", json!({ "Chain": pem })).await {
+        Ok(_) => Ok(None),
+        Err(error) if error.status() == Some(400) => Ok(Some(chain(&error))),
+        Err(error) => Err(chain(&error)),
     }
-    let ready =
-        status["conditions"].as_array().into_iter().flatten().find(|it| it["type"] == "Ready").unwrap_or(&Value::Null);
-    let message = ready["message"].as_str().unwrap_or("it awaits approval, or its issuer's controller").to_owned();
-    if matches!(ready["reason"].as_str(), Some("Failed" | "Denied")) { Err(message) } else { Ok(message) }
 }
 
 async fn read(pass: &Pass<'_>) -> Result<Option<IssuerStatus>, ServerError> {

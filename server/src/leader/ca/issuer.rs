@@ -11,7 +11,7 @@
 use std::time::{Duration, SystemTime};
 
 use lictor_config::ca::VaultConfig;
-use lictor_identity::{MeshCa, certificate_facts};
+use lictor_identity::{MeshCa, bundle, certificate_facts};
 use lictor_state::access::{Authorized, LeaderTask};
 use lictor_state::{ExtendedChange, Store};
 use lictor_types::ca::{CaRecord, CaSettings};
@@ -20,7 +20,7 @@ use lictor_types::issuer::{self, Issuer, IssuerChange, IssuerCommand, IssuerRequ
 use lictor_types::{ApiError, Credential, Report, Requirement, Resource, Timestamp};
 use serde_json::json;
 
-use super::vault::Vault;
+use super::vault::{Purpose, Vault};
 use super::{SEAL_CONTEXT_ROOT, failed, is_issued, opened};
 use crate::datacenter::ServerDatacenter;
 use crate::operations::stored_ca;
@@ -69,8 +69,8 @@ impl ServerDatacenter {
             }
             IssuerCommand::Install(chain) => {
                 let absent = || ApiError::bad_request("no signing request is open: run `lictor connect ca csr` first");
-                self.accept_chain(record, &settings, issuer.request.as_mut().ok_or_else(absent)?, &chain.secret)
-                    .await?;
+                let request = issuer.request.as_mut().ok_or_else(absent)?;
+                issuer.warnings = logged(self.accept_chain(record, &settings, request, &chain.secret).await?);
                 change.issuer = Some(issuer);
             }
             IssuerCommand::Remove => {}
@@ -102,15 +102,20 @@ impl ServerDatacenter {
         if stored.clone().is_some_and(|it| it.without_secrets() == config) {
             return Ok(Some(issuer));
         }
+
         config.token = config.token.trim().to_owned();
-        let vault = Vault::new(self, &config)?;
+        let is_same_engine = stored.as_ref().is_some_and(|stored| engine_of(stored) == engine_of(&config));
+        let purpose = if is_same_engine { Purpose::NewSettings } else { Purpose::NewEngine };
         let mut request = self.issuer_request(record, settings, false)?;
-        let chain = vault.sign(&request.csr_pem, settings).await?;
-        self.accept_chain(record, settings, &mut request, &chain).await?;
+        let signed = Vault::new(self, &config)?.sign(&request.csr_pem, settings, purpose).await?;
+        let warnings = self.accept_chain(record, settings, &mut request, &signed.chain).await?;
+
         // For a new token, the signature has only proved its policy.
-        if stored.is_none_or(|it| it.without_secrets() != config.clone().without_secrets()) {
+        if stored.is_none_or(|stored| stored.without_secrets() != config.clone().without_secrets()) {
             issuer.request = Some(request);
+            issuer.warnings = logged([signed.warnings, warnings].concat());
         }
+
         if !config.intermediate_path.is_empty() {
             tracing::warn!("IntermediatePKIPath has no effect: the servers hold the CA's key and sign leaves");
         }
@@ -143,24 +148,23 @@ impl ServerDatacenter {
         Ok(IssuerRequest::new(request.csr_pem, sealed_key))
     }
 
-    /// Verifies `chain` and adds it to `request`.
+    /// Verifies `chain`, adds it to `request`, and returns the warnings about it.
     pub(super) async fn accept_chain(
         &self,
         record: &CaRecord,
         settings: &CaSettings,
         request: &mut IssuerRequest,
         chain: &str,
-    ) -> Result<(), ApiError> {
-        // The chain is stored unsealed.
-        if chain.contains("PRIVATE KEY") {
-            return Err(rejected(&"it contains a private key; send only certificates"));
-        }
-        let next = self.issued_ca(record, settings, request, chain)?;
+    ) -> Result<Vec<String>, ApiError> {
+        // It is stored unsealed, and a leader of 0.4.0 reads only plain PEM.
+        let chain = bundle::to_pem(chain.as_bytes()).map_err(|cause| rejected(&cause))?;
+        let (next, warnings) = self.issued_ca(record, settings, request, &chain)?;
         if matches!(self.list_datacenters().await, Report::Datacenters(all) if all.len() > 1) {
             next.check_room_for_secondaries().map_err(|cause| rejected(&cause))?;
         }
-        request.chain_pem = Some(chain.to_owned());
-        Ok(())
+
+        request.chain_pem = Some(chain);
+        Ok(warnings)
     }
 
     pub(super) fn issued_ca(
@@ -169,7 +173,7 @@ impl ServerDatacenter {
         settings: &CaSettings,
         request: &IssuerRequest,
         chain: &str,
-    ) -> Result<MeshCa, ApiError> {
+    ) -> Result<(MeshCa, Vec<String>), ApiError> {
         let key = self.seal.unseal(&request.sealed_key, SEAL_CONTEXT_ROOT).map_err(|error| failed(&error))?;
         let leaf_lifetime = Duration::from_secs(settings.leaf_seconds);
         opened(record, &self.seal)?
@@ -187,8 +191,11 @@ impl ServerDatacenter {
         if issuer.sealed_vault.is_empty() {
             return Ok(None);
         }
-        decode_vault(&self.seal.unseal(&issuer.sealed_vault, SEAL_CONTEXT_VAULT).map_err(|error| failed(&error))?)
-            .map(Some)
+        self.unsealed_vault(&issuer.sealed_vault).map(Some)
+    }
+
+    pub(crate) fn unsealed_vault(&self, sealed: &[u8]) -> Result<VaultConfig, ApiError> {
+        decode_vault(&self.seal.unseal(sealed, SEAL_CONTEXT_VAULT).map_err(|error| failed(&error))?)
     }
 
     pub(crate) fn issuer_status(&self, store: &Store) -> Result<Option<Box<IssuerStatus>>, ApiError> {
@@ -200,6 +207,7 @@ impl ServerDatacenter {
         status.vault = json!(vault.map(VaultConfig::without_secrets)).to_string();
         status.name.clone_from(&issuer.name);
         status.error.clone_from(&issuer.error);
+        status.warnings.clone_from(&issuer.warnings);
         status.lifetime_seconds = record.settings.clone().unwrap_or_default().intermediate_seconds();
         if let Some(renew_at) = renewal_time(record) {
             status.not_after.clone_from(&record.root.not_after);
@@ -217,6 +225,21 @@ impl ServerDatacenter {
 pub(super) fn renewal_time(record: &CaRecord) -> Option<SystemTime> {
     let root = certificate_facts(&record.root.root_cert).ok().filter(|_| is_issued(record))?;
     Some(root.not_before + root.not_after.duration_since(root.not_before).ok()? / 2)
+}
+
+/// Logs the warnings about a chain, and returns them as they are stored.
+pub(super) fn logged(warnings: Vec<String>) -> Option<Vec<String>> {
+    for warning in &warnings {
+        tracing::warn!(warning, "the issuer's chain for the mesh CA is accepted with a warning");
+    }
+
+    Some(warnings).filter(|warnings| !warnings.is_empty())
+}
+
+/// Where the engine is.
+fn engine_of(config: &VaultConfig) -> [&str; 3] {
+    let namespace = if config.root_namespace.is_empty() { &config.namespace } else { &config.root_namespace };
+    [&config.address, namespace, &config.root_path].map(|path| path.trim_matches('/'))
 }
 
 /// Another agent has sent it, so it is validated again.

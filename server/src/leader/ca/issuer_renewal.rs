@@ -4,23 +4,56 @@ use std::time::Duration;
 
 use lictor_state::Store;
 use lictor_types::ApiError;
-use lictor_types::issuer::{Issuer, IssuerChange, IssuerCommand};
+use lictor_types::ca::{CaRecord, CaReplacement, CaSettings};
+use lictor_types::error::ErrorKind;
+use lictor_types::issuer::{Issuer, IssuerChange, IssuerCommand, IssuerRequest, Provider};
 use tokio::time::{Instant, sleep};
 
-use super::issuer::renewal_time;
-use super::vault::Vault;
+use super::issuer::{logged, renewal_time};
+use super::vault::{Purpose, Vault};
 use super::{LOOK_INTERVAL, ROOT_PROPAGATION, is_same_root, replace, replacement, sealed};
 use crate::datacenter::ServerDatacenter;
 use crate::operations::stored_ca;
 
-/// The interval between steps, and so the backoff after a failure.
+/// The interval between steps.
 const INTERVAL: Duration = Duration::from_secs(15);
+/// The first and the longest backoff after Vault has failed to sign.
+const FAILURE_BACKOFF: [Duration; 2] = [INTERVAL, Duration::from_secs(5 * 60)];
+/// The same after its chain was rejected. Each attempt leaves a CA certificate in the company's PKI.
+const REJECTION_BACKOFF: [Duration; 2] = [Duration::from_secs(60 * 60), Duration::from_secs(12 * 60 * 60)];
 
 /// The state of one leadership term.
 #[derive(Default)]
 pub(super) struct Renewal {
     /// Vault's sealed settings, and when to renew their token.
     token_due: Option<(Vec<u8>, Instant)>,
+    backoff: Backoff,
+    /// The issuer of the servers' files at the last attempt.
+    configured: Option<(CaSettings, Provider)>,
+}
+
+/// Delays the next request to Vault after a failure.
+#[derive(Default)]
+struct Backoff {
+    delay: Duration,
+    until: Option<Instant>,
+}
+
+impl Backoff {
+    fn is_waiting(&self) -> bool {
+        self.until.is_some_and(|until| Instant::now() < until)
+    }
+
+    fn observe<T>(&mut self, result: &Result<T, ApiError>) {
+        let [first, longest] = match result {
+            Ok(_) => return *self = Self::default(),
+            Err(error) if error.kind == ErrorKind::BadRequest => REJECTION_BACKOFF,
+            Err(_) => FAILURE_BACKOFF,
+        };
+
+        self.delay = (self.delay * 2).clamp(first, longest);
+        self.until = Some(Instant::now() + self.delay);
+    }
 }
 
 impl Renewal {
@@ -30,37 +63,70 @@ impl Renewal {
         if datacenter.settings.primary.is_some() || store.authority().is_none() {
             return LOOK_INTERVAL;
         }
+
         let configured = datacenter.options.extensions.read().issuer.clone().filter(|_| store.issuer_index().0 == 0);
         let result = match (store.issuer(), configured) {
             (Some(issuer), _) => self.step(datacenter, &store, issuer).await,
-            (None, Some((settings, provider))) => {
-                match datacenter.issuer_change(IssuerCommand::Configure(settings, provider)).await {
-                    Ok(change) => datacenter.store_issuer(change).await,
-                    Err(error) => Err(error),
-                }
-            }
+            (None, Some(configured)) => self.configure(datacenter, configured).await,
             (None, None) => return LOOK_INTERVAL,
         };
         if let Err(error) = result {
             tracing::warn!(%error, "the mesh CA's outside issuer failed; the current CA still signs");
             return INTERVAL;
         }
+
         self.token_due.as_ref().map_or(INTERVAL, |(_, due)| INTERVAL.min(due.duration_since(Instant::now())))
+    }
+
+    /// Applies the issuer of the servers' files. A reload that changes it ends the backoff.
+    async fn configure(
+        &mut self,
+        datacenter: &ServerDatacenter,
+        configured: (CaSettings, Provider),
+    ) -> Result<(), ApiError> {
+        if self.backoff.is_waiting() && self.configured.as_ref() == Some(&configured) {
+            return Ok(());
+        }
+        self.configured = Some(configured.clone());
+
+        let (settings, provider) = configured;
+        let change = datacenter.issuer_change(IssuerCommand::Configure(settings, provider)).await;
+        self.backoff.observe(&change);
+        datacenter.store_issuer(change?).await
     }
 
     /// Stores a failure too, for the status.
     async fn step(&mut self, datacenter: &ServerDatacenter, store: &Store, stored: &Issuer) -> Result<(), ApiError> {
-        let mut issuer = stored.clone();
-        let mut change = IssuerChange::new(store.issuer_index(), None);
         let token = self.renew_token(datacenter, stored).await;
-        let result = advance_request(datacenter, store, &mut issuer, &mut change).await.and(token);
+        // Every command of a user clears the error, and so ends the backoff.
+        if self.backoff.is_waiting() && !stored.error.is_empty() {
+            return token;
+        }
+
+        let record = stored_ca(store)?;
+        let mut issuer = stored.clone();
+        let replaced = match &stored.request {
+            None => open_request(datacenter, record, &mut issuer).map(|()| None),
+            Some(IssuerRequest { chain_pem: None, .. }) => {
+                let signed = request_signature(datacenter, record, &mut issuer).await;
+                self.backoff.observe(&signed);
+                signed.map(|()| None)
+            }
+            Some(_) => activate(datacenter, record, &mut issuer).await,
+        };
+
+        let mut change = IssuerChange::new(store.issuer_index(), None);
+        let result = replaced.map(|replacement| change.replacement = replacement).and(token);
         issuer.error = result.as_ref().err().map(|error| error.text.clone()).unwrap_or_default();
-        if issuer != *stored {
-            let not_after = change.replacement.as_ref().map(|it| it.record.root.not_after.clone());
-            change.issuer = Some(issuer);
-            datacenter.store_issuer(change).await?;
-            not_after
-                .inspect(|not_after| tracing::info!(not_after, "the issuer's certificate for the mesh CA is active"));
+        if issuer == *stored {
+            return result;
+        }
+
+        let not_after = change.replacement.as_ref().map(|replacement| replacement.record.root.not_after.clone());
+        change.issuer = Some(issuer);
+        datacenter.store_issuer(change).await?;
+        if let Some(not_after) = not_after {
+            tracing::info!(not_after, "the issuer's certificate for the mesh CA is active");
         }
         result
     }
@@ -78,44 +144,57 @@ impl Renewal {
     }
 }
 
-async fn advance_request(
-    datacenter: &ServerDatacenter,
-    store: &Store,
-    issuer: &mut Issuer,
-    change: &mut IssuerChange,
-) -> Result<(), ApiError> {
-    let record = stored_ca(store)?;
+/// Without a request: opens one if a renewal is due.
+fn open_request(datacenter: &ServerDatacenter, record: &CaRecord, issuer: &mut Issuer) -> Result<(), ApiError> {
     let settings = record.settings.clone().unwrap_or_default();
-    let vault = datacenter.vault_of(issuer)?;
-    let Some(request) = &mut issuer.request else {
-        if renewal_time(record).is_none_or(|due| due <= datacenter.clock.now()) || record.root_differs(&settings) {
-            issuer.request = Some(datacenter.issuer_request(record, &settings, false)?);
-        }
-        return Ok(());
-    };
-    let Some(chain) = request.chain_pem.clone() else {
-        let Some(config) = vault else { return Ok(()) };
-        let chain = Vault::new(datacenter, &config)?.sign(&request.csr_pem, &settings).await?;
-        return datacenter.accept_chain(record, &settings, request, &chain).await;
-    };
+    if renewal_time(record).is_none_or(|due| due <= datacenter.clock.now()) || record.root_differs(&settings) {
+        issuer.request = Some(datacenter.issuer_request(record, &settings, false)?);
+    }
+
+    Ok(())
+}
+
+/// With an open request: has Vault sign it. For any other issuer, a user or the operator installs the chain.
+async fn request_signature(
+    datacenter: &ServerDatacenter,
+    record: &CaRecord,
+    issuer: &mut Issuer,
+) -> Result<(), ApiError> {
+    let (Some(config), Some(request)) = (datacenter.vault_of(issuer)?, &mut issuer.request) else { return Ok(()) };
+    let settings = record.settings.clone().unwrap_or_default();
+
+    let signed = Vault::new(datacenter, &config)?.sign(&request.csr_pem, &settings, Purpose::Renewal).await?;
+    let warnings = datacenter.accept_chain(record, &settings, request, &signed.chain).await?;
+    issuer.warnings = logged([signed.warnings, warnings].concat());
+    Ok(())
+}
+
+/// With a verified chain: distributes its root if that is new, and returns the change that activates it.
+async fn activate(
+    datacenter: &ServerDatacenter,
+    record: &CaRecord,
+    issuer: &mut Issuer,
+) -> Result<Option<CaReplacement>, ApiError> {
+    let Some(request) = &mut issuer.request else { return Ok(None) };
+    let chain = request.chain_pem.clone().unwrap_or_default();
+    let settings = record.settings.clone().unwrap_or_default();
+
     // The chain of a restored snapshot may have expired.
-    let next = datacenter.issued_ca(record, &settings, request, &chain).inspect_err(|_| request.chain_pem = None)?;
-    let next = sealed(&datacenter.seal, &next)?;
+    let verified = datacenter.issued_ca(record, &settings, request, &chain).inspect_err(|_| request.chain_pem = None);
+    let next = sealed(&datacenter.seal, &verified?.0)?;
     if !is_same_root(&record.root, &next.root) {
         replace(datacenter, record, record.clone(), vec![next.root.clone()]).await?;
         sleep(ROOT_PROPAGATION).await;
     }
-    change.replacement = Some(replacement(datacenter, record, next, vec![record.root.clone()]));
+
     issuer.request = None;
-    Ok(())
+    Ok(Some(replacement(datacenter, record, next, vec![record.root.clone()])))
 }
 
 #[cfg(test)]
 mod tests {
     use lictor_runtime::SystemRng;
     use lictor_types::Credential;
-    use lictor_types::ca::CaSettings;
-    use lictor_types::issuer::Provider;
     use rcgen::{BasicConstraints, CertificateParams, CertificateSigningRequestParams, CertifiedIssuer, IsCa, KeyPair};
 
     use super::super::opened;
@@ -124,6 +203,23 @@ mod tests {
     use crate::testing;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
+
+    #[tokio::test(start_paused = true)]
+    async fn rejected_chains_leave_few_certificates_and_failures_are_retried_soon() {
+        for (error, attempts_in_a_day) in [(ApiError::bad_request("rejected"), 5), (ApiError::failed("sealed"), 292)] {
+            let mut backoff = Backoff::default();
+            let mut attempts = 0;
+            for _ in 0..DAY.as_secs() / INTERVAL.as_secs() {
+                if !backoff.is_waiting() {
+                    attempts += 1;
+                    backoff.observe::<()>(&Err(error.clone()));
+                }
+                tokio::time::advance(INTERVAL).await;
+            }
+
+            assert_eq!(attempts, attempts_in_a_day, "{error}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn request_opens_at_half_of_the_lifetime() {
@@ -145,7 +241,7 @@ mod tests {
         let mut signed = CertificateSigningRequestParams::from_pem(&request.csr_pem).unwrap();
         signed.params.not_after = (installed + DAY * 90 + Duration::from_secs(180)).into();
         let chain = signed.signed_by(&company).unwrap().pem() + &company.pem();
-        let next = present.with_issued(&chain, &request.key_pem, DAY, installed, &SystemRng).unwrap();
+        let (next, _) = present.with_issued(&chain, &request.key_pem, DAY, installed, &SystemRng).unwrap();
         let mut change = IssuerChange::new(store.issuer_index(), Some(Issuer::default()));
         change.replacement = Some(replacement(datacenter, record, sealed(&seal, &next).unwrap(), Vec::new()));
         datacenter.store_issuer(change).await.unwrap();

@@ -1,176 +1,238 @@
 //! A client of the PKI engine of Vault and OpenBao.
+//!
+//! Invariants
+//! - Only a user's choice of an engine may create a root, and only in an engine without any key or issuer.
+//! - A login's token serves one signature, and is then revoked.
 
-use std::path::Path;
-use std::sync::Arc;
+mod api;
+
 use std::time::Duration;
 
-use http::{Method, Request};
-use lictor_agent_core::http_client;
-use lictor_client::ClientCertificate;
-use lictor_config::ca::{KEY_TYPE, VaultConfig};
-use lictor_identity::files::authority_files;
-use lictor_runtime::Resolver;
+use http::StatusCode;
+use lictor_config::ca::{KEY_TYPE, VaultAuth, VaultConfig};
 use lictor_types::ApiError;
 use lictor_types::ca::CaSettings;
-use rustls::ClientConfig;
-use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use lictor_types::json::null_is_default;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::datacenter::ServerDatacenter;
+use api::{Api, Reply, VaultError};
 
-/// Timeout of an operation with its login. It is below the time that a follower waits for the leader.
+/// Timeout of an operation with its login. With the revocation, it is below the time that a follower waits for the leader.
 const LIMIT: Duration = Duration::from_secs(5);
-const SERVICE_ACCOUNT_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
-/// Errors are stored.
-const ERROR_CHARS_MAX: usize = 300;
-/// Vault's errors for a missing engine, and for an engine without a CA.
+/// The same for a renewal, which no request waits for. An HSM may be slow.
+const RENEWAL_LIMIT: Duration = Duration::from_secs(30);
+const REVOCATION_LIMIT: Duration = Duration::from_secs(1);
+/// Vault's errors for a missing engine, and for an engine without a default CA.
 const NO_MOUNT: &str = "no handler for route";
 const NO_CA: &str = "no default issuer";
 /// Vault backdates by 30 s, and rejects the result under a root that is younger.
 const YOUNG_ROOT: &str = "notBefore before signer";
+/// Vault's warning for a lifetime that it has capped.
+const CAPPED: &str = "maxTTL";
+
+/// Why a request is signed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A user has chosen the engine. As in Consul, a missing one is created if the token may do so.
+    NewEngine,
+    /// A user has changed another setting.
+    NewSettings,
+    Renewal,
+}
+
+/// Vault's response to a signing request.
+pub(super) struct Signed {
+    pub(super) chain: String,
+    pub(super) warnings: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Certificates {
+    certificate: String,
+    #[serde(default, deserialize_with = "null_is_default")]
+    issuing_ca: String,
+    #[serde(default, deserialize_with = "null_is_default")]
+    ca_chain: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TokenFacts {
+    renewable: bool,
+    ttl: u64,
+}
 
 pub(super) struct Vault<'a> {
     config: &'a VaultConfig,
-    resolver: &'a Resolver,
-    tls: Option<Arc<ClientConfig>>,
+    api: Api<'a>,
+}
+
+/// The engine that signs.
+struct Engine<'a> {
+    api: Api<'a>,
+    mount: &'a str,
+    settings: &'a CaSettings,
 }
 
 impl<'a> Vault<'a> {
     pub(super) fn new(datacenter: &'a ServerDatacenter, config: &'a VaultConfig) -> Result<Self, ApiError> {
         let resolver = datacenter.logins.resolver.as_ref().ok_or_else(|| failed("this server has no DNS resolver"))?;
-        let tls = config.address.starts_with("https://").then(|| tls(config)).transpose().map_err(failed)?;
-        Ok(Self { config, resolver, tls })
+        Ok(Self { config, api: Api::new(resolver, config).map_err(failed)? })
     }
 
-    /// Returns the chain for a request. As in Consul, a missing engine or root is created if the token may do so.
-    pub(super) async fn sign(&self, csr_pem: &str, settings: &CaSettings) -> Result<String, ApiError> {
-        let VaultConfig { root_path, root_namespace, namespace, .. } = self.config;
-        let mount = root_path.trim_matches('/');
-        let namespace = if root_namespace.is_empty() { namespace } else { root_namespace };
-        limited(async {
-            let token = self.token().await?;
-            let post = |path: String, body| self.send(namespace, &token, path, body);
-            let request = json!({ "csr": csr_pem, "use_csr_values": true, "ttl": settings.intermediate_seconds() });
-            let path = format!("{mount}/root/sign-intermediate");
-            let sign = || post(path.clone(), request.clone());
-            let signed = match sign().await {
-                Err(cause) if cause.contains(NO_MOUNT) || cause.contains(NO_CA) => {
-                    let both = |error| format!("{cause}; creating it failed: {error}");
-                    let ttl = format!("{}s", settings.root_seconds());
-                    if cause.contains(NO_MOUNT) {
-                        let engine = json!({ "type": "pki", "config": { "max_lease_ttl": ttl } });
-                        post(format!("sys/mounts/{mount}"), engine).await.map_err(both)?;
-                    }
-                    let root = json!({ "common_name": "Lictor root", "ttl": ttl, "key_type": KEY_TYPE, "key_bits": settings.key_bits() });
-                    post(format!("{mount}/root/generate/internal"), root).await.map_err(both)?;
-                    tracing::warn!(mount, "generated a root in Vault, because RootPKIPath had none");
-                    sign().await?
-                }
-                Err(cause) if cause.contains(YOUNG_ROOT) => {
-                    sleep(Duration::from_secs(1)).await;
-                    let mut request = request.clone();
-                    request["not_before_duration"] = "1s".into();
-                    post(path.clone(), request).await?
-                }
-                signed => signed?,
-            };
-            let data = &signed["data"];
-            let chain = [&data["certificate"], &data["issuing_ca"]].into_iter().chain(data["ca_chain"].as_array().into_iter().flatten());
-            Ok(Vec::from_iter(chain.filter_map(Value::as_str)).join("\n"))
-        })
-        .await
+    /// Returns the chain for a request.
+    pub(super) async fn sign(
+        mut self,
+        csr_pem: &str,
+        settings: &CaSettings,
+        purpose: Purpose,
+    ) -> Result<Signed, ApiError> {
+        let deadline = Instant::now() + if purpose == Purpose::Renewal { RENEWAL_LIMIT } else { LIMIT };
+        if let Some(auth) = &self.config.auth_method {
+            self.api.token = until(deadline, self.log_in(auth)).await?;
+        } else if self.api.token.is_empty() {
+            return Err(failed("set Token or AuthMethod"));
+        }
+
+        let mut engine = Engine { api: self.api.clone(), mount: self.config.root_path.trim_matches('/'), settings };
+        if !self.config.root_namespace.is_empty() {
+            engine.api.namespace = &self.config.root_namespace;
+        }
+        let signed = until(deadline, engine.sign_for(purpose, csr_pem)).await;
+
+        if self.config.auth_method.is_some() {
+            self.revoke_token().await;
+        }
+        signed
     }
 
-    /// Checks and renews a configured token, and returns its lifetime if it has one. A login's token serves one call.
+    /// Checks and renews a configured token, and returns its lifetime if it has one.
     pub(super) async fn renew_token(&self) -> Result<Option<Duration>, ApiError> {
         if self.config.auth_method.is_some() {
             return Ok(None);
         }
-        let send = |path: &str, body| self.send(&self.config.namespace, &self.config.token, path.to_owned(), body);
-        limited(async {
-            let token = send("auth/token/lookup-self", Value::Null).await?;
-            let seconds = if token["data"]["renewable"] == true {
-                send("auth/token/renew-self", json!({})).await?["auth"]["lease_duration"].as_u64()
-            } else {
-                token["data"]["ttl"].as_u64()
-            };
-            Ok(seconds.filter(|it| *it > 0).map(Duration::from_secs))
-        })
-        .await
-    }
 
-    async fn token(&self) -> Result<String, String> {
-        let Some(auth) = &self.config.auth_method else {
-            let token = Some(self.config.token.clone()).filter(|it| !it.is_empty());
-            return token.ok_or_else(|| "set Token or AuthMethod".to_owned());
+        let renewal = async {
+            let token: TokenFacts = self.api.get("auth/token/lookup-self").await?.data.unwrap_or_default();
+            if !token.renewable {
+                return Ok(token.ttl);
+            }
+
+            let renewed = self.api.post::<IgnoredAny>("auth/token/renew-self", &json!({})).await?;
+            Ok(renewed.auth.unwrap_or_default().lease_duration)
         };
-        let mut params = auth.params.clone();
-        let file = params.remove("token_path");
-        if auth.kind == "kubernetes" && !params.contains_key("jwt") {
-            params.insert("jwt".into(), read(file.as_deref().unwrap_or(SERVICE_ACCOUNT_TOKEN))?.trim().to_owned());
-        }
-        let mount = if auth.mount_path.is_empty() { &auth.kind } else { auth.mount_path.trim_matches('/') };
-        let login = self.send(&self.config.namespace, "", format!("auth/{mount}/login"), json!(params)).await?;
-        Ok(login["auth"]["client_token"].as_str().ok_or("the login returned no token")?.to_owned())
+        let seconds = until(Instant::now() + LIMIT, renewal).await?;
+        Ok((seconds > 0).then_some(Duration::from_secs(seconds)))
     }
 
-    /// POST with a body, GET without.
-    async fn send(&self, namespace: &str, token: &str, path: String, body: Value) -> Result<Value, String> {
-        let (method, body) =
-            if body.is_null() { (Method::GET, String::new()) } else { (Method::POST, body.to_string()) };
+    /// Reads the files at each login, because their credentials rotate.
+    async fn log_in(&self, auth: &VaultAuth) -> Result<String, VaultError> {
+        let mut params = auth.values();
+        for (name, file) in auth.files() {
+            params.insert(name.into(), api::read_file(file)?.trim().to_owned());
+        }
+
+        let mount = if auth.mount_path.is_empty() { &auth.kind } else { auth.mount_path.trim_matches('/') };
+        let reply = self.api.post::<IgnoredAny>(&format!("auth/{mount}/login"), &json!(params)).await?;
+        match reply.auth {
+            Some(auth) if !auth.client_token.is_empty() => Ok(auth.client_token),
+            // As for a login that needs MFA.
+            _ => Err(format!("the login returned no token. {}", reply.warnings.join(" ")).into()),
+        }
+    }
+
+    async fn revoke_token(&self) {
+        let body = json!({});
+        let revoked = timeout(REVOCATION_LIMIT, self.api.post::<IgnoredAny>("auth/token/revoke-self", &body)).await;
+        if let Ok(Err(error)) = revoked {
+            // Vault cannot revoke a batch token, which it does not store either.
+            tracing::info!(%error, "failed to revoke the token of a login at Vault; it will expire");
+        }
+    }
+}
+
+impl Engine<'_> {
+    async fn sign_for(&self, purpose: Purpose, csr_pem: &str) -> Result<Signed, VaultError> {
+        let cause = match self.sign(csr_pem).await {
+            Err(cause) if cause.mentions(NO_MOUNT) || cause.mentions(NO_CA) => cause,
+            signed => return signed,
+        };
+        if purpose != Purpose::NewEngine {
+            return Err(format!("{cause}; restore the engine and its default issuer, or change RootPKIPath").into());
+        }
+
+        self.create_root(cause.mentions(NO_MOUNT)).await.map_err(|error| format!("{cause}; {error}"))?;
+        tracing::warn!(mount = self.mount, "generated a root in Vault, because RootPKIPath had none");
+
+        let mut signed = self.sign(csr_pem).await?;
+        signed.warnings.push(format!("the engine {} had no root, so \"Lictor root\" was generated in it", self.mount));
+        Ok(signed)
+    }
+
+    async fn sign(&self, csr_pem: &str) -> Result<Signed, VaultError> {
+        let path = format!("{}/root/sign-intermediate", self.mount);
         let mut request =
-            Request::builder().method(method).uri(format!("{}/v1/{path}", self.config.address.trim_end_matches('/')));
-        for (name, value) in [("x-vault-request", "true"), ("x-vault-token", token), ("x-vault-namespace", namespace)] {
-            if !value.is_empty() {
-                request = request.header(name, value);
+            json!({ "csr": csr_pem, "use_csr_values": true, "ttl": self.settings.intermediate_seconds() });
+        let reply: Reply<Certificates> = match self.api.post(&path, &request).await {
+            Err(cause) if cause.mentions(YOUNG_ROOT) => {
+                sleep(Duration::from_secs(1)).await;
+                request["not_before_duration"] = "1s".into();
+                self.api.post(&path, &request).await?
+            }
+            reply => reply?,
+        };
+
+        let Certificates { certificate, issuing_ca, ca_chain } =
+            reply.data.ok_or_else(|| format!("{path} returned no certificate"))?;
+        let warnings = reply.warnings.into_iter().map(|warning| match warning.contains(CAPPED) {
+            true => format!("Vault: {warning}: raise max_lease_ttl of the engine {}", self.mount),
+            false => format!("Vault: {warning}"),
+        });
+        Ok(Signed { chain: [certificate, issuing_ca, ca_chain.join("\n")].join("\n"), warnings: warnings.collect() })
+    }
+
+    async fn create_root(&self, needs_engine: bool) -> Result<(), String> {
+        let (mount, ttl) = (self.mount, format!("{}s", self.settings.root_seconds()));
+        let failed = |error| format!("creating it failed: {error}");
+        if needs_engine {
+            let engine = json!({ "type": "pki", "config": { "max_lease_ttl": ttl } });
+            self.api.post::<IgnoredAny>(&format!("sys/mounts/{mount}"), &engine).await.map_err(failed)?;
+        } else {
+            self.check_is_empty().await?;
+        }
+
+        let bits = self.settings.key_bits();
+        let root = json!({ "common_name": "Lictor root", "ttl": ttl, "key_type": KEY_TYPE, "key_bits": bits });
+        self.api.post::<IgnoredAny>(&format!("{mount}/root/generate/internal"), &root).await.map_err(failed)?;
+        Ok(())
+    }
+
+    /// A new root would become the default issuer of an engine that others use.
+    async fn check_is_empty(&self) -> Result<(), String> {
+        let remedy = format!("the engine lacks a default issuer: set one at {}/config/issuers", self.mount);
+        for objects in ["issuers", "keys"] {
+            match self.api.get::<IgnoredAny>(&format!("{}/{objects}?list=true", self.mount)).await {
+                // Vault's response for an empty list.
+                Err(VaultError::Response { status: StatusCode::NOT_FOUND, .. }) => {}
+                Ok(_) => return Err(format!("it has {objects}, but {remedy}")),
+                Err(error) => return Err(format!("{remedy}, or let the token list its {objects} ({error})")),
             }
         }
-        let tls = self.tls.clone().map(|config| (config, &*self.config.server_name));
-        let response = http_client::exchange(self.resolver, tls, request, body, false).await?;
-        let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
-        if response.status().is_success() {
-            return Ok(body);
-        }
-        let errors = body["errors"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let message = Vec::from_iter(errors.flat_map(str::split_whitespace)).join(" ");
-        Err(format!("{path} returned {}: {message:.ERROR_CHARS_MAX$}", response.status()))
+
+        Ok(())
     }
 }
 
-fn tls(config: &VaultConfig) -> Result<Arc<ClientConfig>, String> {
-    let mut roots = None::<String>;
-    for path in [&config.ca_file, &config.ca_path].into_iter().filter(|it| !it.is_empty()) {
-        for file in authority_files(Path::new(path)).map_err(|error| error.to_string())? {
-            roots.get_or_insert_default().extend([read(file)?.as_str(), "\n"]);
-        }
-    }
-    let own = match &*config.cert_file {
-        "" => None,
-        file => Some(ClientCertificate { chain_pem: read(file)?, key_pem: read(&config.key_file)?.into() }),
-    };
-    lictor_client::tls_config(roots.as_deref(), config.skip_verify, own.as_ref()).map(Arc::new)
+async fn until<T>(deadline: Instant, operation: impl Future<Output = Result<T, VaultError>>) -> Result<T, ApiError> {
+    timeout_at(deadline, Box::pin(operation)).await.map_err(|_| failed("it did not respond in time"))?.map_err(failed)
 }
 
-fn read(file: impl AsRef<Path>) -> Result<String, String> {
-    let file = file.as_ref();
-    // A device or a pipe would block the leader.
-    if !file.is_file() {
-        return Err(format!("the leader has no file {file:?}"));
-    }
-    lictor_runtime::text::read(file).map_err(|error| format!("the leader cannot read {file:?}: {error}"))
-}
-
-async fn limited<T>(operation: impl Future<Output = Result<T, String>>) -> Result<T, ApiError> {
-    timeout(LIMIT, Box::pin(operation))
-        .await
-        .unwrap_or_else(|_| Err(format!("no response in {LIMIT:?}")))
-        .map_err(failed)
-}
-
-fn failed(cause: impl AsRef<str>) -> ApiError {
+fn failed(cause: impl std::fmt::Display) -> ApiError {
     // The shared TLS errors advise the flag of the CLI.
-    ApiError::failed(format!(
-        "Vault: {}",
-        cause.as_ref().replace(" on the command line", "").replace("-ca-file", "CAFile")
-    ))
+    let cause = cause.to_string().replace(" on the command line", "").replace("-ca-file", "CAFile");
+    ApiError::failed(format!("Vault: {cause}"))
 }

@@ -5,11 +5,12 @@ package main
 
 import (
 	"context"
+	"flag"
 	"log"
 	"os"
 
 	"github.com/cert-manager/cert-manager/pkg/controller"
-	_ "github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/approver"
+	"github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/approver"
 	_ "github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/ca"
 	_ "github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/selfsigned"
 	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/issuing"
@@ -26,6 +27,9 @@ import (
 )
 
 func main() {
+	withoutApprover := flag.Bool("without-approver", false, "leave the approval of requests to someone else")
+	flag.Parse()
+
 	ctx := context.Background()
 	options := controller.ContextOptions{
 		Kubeconfig:         os.Getenv("KUBECONFIG"),
@@ -43,6 +47,9 @@ func main() {
 		log.Fatal(err)
 	}
 	for name, build := range controller.Known() {
+		if *withoutApprover && name == approver.ControllerName {
+			continue
+		}
 		built, err := build(factory)
 		if err != nil {
 			log.Fatalf("%s: %v", name, err)
