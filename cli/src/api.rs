@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use lictor_client::{Client, ClientCertificate, ClientError, ClientSettings};
 use lictor_identity::files::authority_files;
+use lictor_types::history::{USER_PARAMETER, USER_VARIABLE};
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
@@ -83,7 +84,11 @@ impl Api {
                 settings.address
             );
         }
-        let client = Client::new(settings).map_err(Failure::because("Error connecting to Consul agent"))?;
+
+        let mut client = Client::new(settings).map_err(Failure::because("Error connecting to Consul agent"))?;
+        if let Some(user) = variable(USER_VARIABLE) {
+            client = client.with_parameter(USER_PARAMETER, user);
+        }
         Ok(Self { client, stale: flags.stale })
     }
 

@@ -3,6 +3,7 @@
 pub(crate) mod address_table;
 mod backup;
 pub(crate) mod catalog_sync;
+mod change_reports;
 pub(crate) mod datacenter;
 pub(crate) mod gateways;
 mod kv;
@@ -76,6 +77,7 @@ pub(crate) async fn run(
         () = Box::pin(caches.watch_slices(client.clone())) => {}
         () = Box::pin(datacenter::run(controller, context)) => {}
         () = Box::pin(backup::run(backup_context, backups, &caches)) => {}
+        () = Box::pin(change_reports::run(client.clone(), connector.clone(), caches.clone(), authors.clone())) => {}
         () = Box::pin(policy::run(client.clone(), connector.clone(), policy.for_tenure(&caches), events.clone(), authors, settings.image.clone())) => {}
         () = Box::pin(catalog_sync::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
         () = Box::pin(address_table::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}

@@ -4,6 +4,7 @@ pub(crate) mod api_client;
 pub(crate) mod assignment;
 pub(crate) mod authors;
 pub(crate) mod cache;
+pub(crate) mod change_requests;
 pub(crate) mod cluster;
 pub(crate) mod container;
 pub(crate) mod digest;

@@ -11,6 +11,7 @@
 
 mod connection;
 mod error;
+mod own_token;
 mod pool;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -117,7 +118,8 @@ impl Servers {
 
     /// The same servers, for requests with another token.
     pub(crate) fn with_token(&self, token: &str) -> Self {
-        self.with(Credentials { token: token.to_owned(), ..self.credentials.clone() })
+        let is_management = self.credentials.is_management && token == self.credentials.token;
+        self.with(Credentials { token: token.to_owned(), is_management, ..self.credentials.clone() })
     }
 
     /// The same servers, for requests that need no token.

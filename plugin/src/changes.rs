@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use lictor_client::{Client, ClientError};
-use lictor_types::history::{Actor, Change, Difference, HistoryPage, LIMIT_MAX, PATH};
+use lictor_types::history::{Actor, Change, Difference, HistoryPage, LIMIT_MAX, PATH, kind};
 use lictor_types::intention::AUDIT_SOURCE;
 use lictor_types::namespaced;
 
@@ -24,7 +24,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Flags {
     /// Show only the object with this name. A final * matches any suffix.
     name: Option<String>,
-    /// intention, config, acl, ca, peering, snapshot, kv, mesh-policy, or one kind such as acl-token. Can be repeated.
+    /// intention, config, acl, ca, peering, snapshot, kubernetes, kv, mesh-policy, or one kind such as acl-token. Can be repeated.
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
     /// A part of the user, identity, accessor ID or agent, or the source address.
@@ -127,24 +127,34 @@ pub(crate) async fn fetch(client: &Client, query: &[(&str, &str)]) -> Result<His
 /// A line for the change, and one for each field. A value cannot forge another line.
 fn text(change: &Change) -> String {
     let Change { time, action, kind, name, .. } = change;
-    let head = format!("{time}  {action} {kind} {name}  by {}", actor(&change.actor));
+    let is_namespaced = kind == kind::KUBERNETES && !change.namespace.is_empty();
+    let namespace = if is_namespaced { format!(" in {}", change.namespace) } else { String::new() };
+    let head = format!("{time}  {action} {kind} {name}{namespace}  by {}", actor(&change.actor));
+
     // Audit mode is stored as a source, whose action says all.
     let is_shown = |changed: &&Difference| audit_field(&changed.field).is_none_or(|field| field == "Action");
     let fields = change.differences.iter().filter(is_shown).map(|changed| format!("    {}", difference(changed)));
     Vec::from_iter([head].into_iter().chain(fields).map(|line| escape(&line.replace('\n', "\\n")))).join("\n")
 }
 
+/// What the servers have verified, then the details. A claim is quoted and marked, so it cannot pass for the former.
 pub(crate) fn actor(actor: &Actor) -> String {
-    let token = actor.accessor_id.as_ref().filter(|id| *id != actor.name()).map(|id| format!("token {id}"));
+    let token = actor.accessor_id.as_ref().map(|id| format!("token {id}"));
+    let verified = actor.kubernetes_user.as_ref().or(actor.identity.as_ref());
     let details = [
+        actor.identity.as_ref().filter(|_| actor.kubernetes_user.is_some()).map(|by| format!("applied by {by}")),
         actor.subject.as_ref().map(|subject| format!("subject {subject:?}")),
-        token,
-        actor.source_address.map(|it| format!("from {it}")),
-        actor.agent.as_ref().map(|it| format!("through {it}")),
+        token.clone().filter(|_| verified.is_some()),
+        actor.source_address.map(|address| format!("from {address}")),
+        actor.agent.as_ref().map(|agent| format!("through {agent}")),
+        actor.token_description.as_ref().map(|description| format!("unverified description {description:?}")),
+        actor.claimed_user.as_ref().map(|user| format!("unverified user {user:?}")),
     ];
+
+    let name = verified.cloned().or(token).unwrap_or_else(|| "anonymous".to_owned());
     match Vec::from_iter(details.into_iter().flatten()).join(", ") {
-        details if details.is_empty() => actor.name().to_owned(),
-        details => format!("{} ({details})", actor.name()),
+        details if details.is_empty() => name,
+        details => format!("{name} ({details})"),
     }
 }
 

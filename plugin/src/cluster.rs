@@ -5,8 +5,9 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
 use lictor_crds::policy::{Kind, VERSION};
 use lictor_crds::v1alpha1::ConsulDatacenter;
@@ -61,6 +62,13 @@ impl Cluster {
             #[cfg(test)]
             fakes: Default::default(),
         })
+    }
+
+    /// The user's name at the API server, if it reports one.
+    pub(crate) async fn user(&self) -> Option<String> {
+        let reviews = Api::<SelfSubjectReview>::all(self.client.clone());
+        let review = reviews.create(&PostParams::default(), &SelfSubjectReview::default()).await;
+        review.ok()?.status?.user_info?.username
     }
 
     /// The namespace of `-n`, else of the context.

@@ -5,6 +5,7 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::Command;
 
 use clap::Args;
+use lictor_types::history::USER_VARIABLE;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -34,6 +35,7 @@ pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
         .args(flags.arguments)
         .env("CONSUL_HTTP_ADDR", format!("http://{}", tunnel.address))
         .env(TOKEN_VARIABLE, token)
+        .envs(cluster.user().await.map(|user| (USER_VARIABLE, user)))
         .env_remove(TOKEN_FILE_VARIABLE)
         .spawn()
         .map_err(Error::during("start lictor"))?;

@@ -133,7 +133,7 @@ impl ServerDatacenter {
         Ok(())
     }
 
-    fn unseal_method(&self, method: &mut AuthMethod) -> Result<(), ApiError> {
+    pub(crate) fn unseal_method(&self, method: &mut AuthMethod) -> Result<(), ApiError> {
         let sealed = std::mem::take(&mut method.sealed_config);
         let text = self.seal.unseal(&sealed, SEAL_CONTEXT_METHOD);
         let text = text.map_err(|error| ApiError::failed(error.to_string()))?;

@@ -129,6 +129,7 @@ impl RunningAgent {
         if let Mode::Server(server) = &self.mode {
             *server.core.datacenter.options.extensions.write() = extensions;
             server.core.datacenter.options.reloaded.notify_one();
+            server.core.datacenter.options.audit_reloaded.notify_one();
         }
     }
 

@@ -161,7 +161,7 @@ impl ServerDatacenter {
         tasks.spawn(keepalives::run(Arc::clone(self)));
         tasks.spawn(crate::load::monitor(Arc::clone(self)));
         tasks.spawn(reports::run(Arc::clone(self)));
-        tasks.spawn(crate::audit_log::run(Arc::clone(self)));
+        tasks.spawn_to_end(crate::audit_log::run(Arc::clone(self), tasks.clone()));
         let mut pacer = self.published.watches().pace();
         tasks.spawn(async move {
             loop {

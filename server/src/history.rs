@@ -2,19 +2,26 @@
 //!
 //! Invariant: recording begins once every server has supported it. A server that is down later does not end it.
 
+mod views;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_rpc::origin;
 use lictor_state::access::{Authorized, LeaderTask};
 use lictor_state::{Author, Recorded};
-use lictor_types::history::FEATURE;
-use lictor_types::{Command, Credential};
+use lictor_types::history::{FEATURE, ReportedChange};
+use lictor_types::{ApiError, Command, Credential, Requirement, Resource, encoding};
 
 use crate::datacenter::ServerDatacenter;
 
 /// Interval between the requests for the other servers' features, during an upgrade.
 const SUPPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// The most bytes of a reported change. The operator limits its differences as the state does.
+const REPORT_BYTES_MAX: usize = 256 * 1024;
+/// How far the time of a reported change may lie behind and ahead.
+const REPORT_AGE_MAX_MILLIS: u64 = 24 * 60 * 60 * 1000;
+const REPORT_SKEW_MILLIS: u64 = 5 * 60 * 1000;
 
 tokio::task_local! {
     static AUTHOR: Author;
@@ -45,6 +52,38 @@ pub(crate) async fn begin(datacenter: &ServerDatacenter) {
     }
 }
 
+/// Records a change of a Kubernetes object, in the name of the caller. Leader only.
+pub(crate) async fn record_reported(
+    datacenter: &ServerDatacenter,
+    credential: &Credential,
+    mut change: ReportedChange,
+) -> Result<(), ApiError> {
+    datacenter.fresh().await?;
+    datacenter.require(credential, &[Requirement::write(Resource::Operator, "")])?;
+    let is_valid = change.name.contains('/') && ["create", "update", "delete"].contains(&&*change.action);
+    if !is_valid || change.requested_at == 0 || encoding::encode(&change).len() > REPORT_BYTES_MAX {
+        return Err(ApiError::bad_request(format!(
+            "a change needs a Name such as HTTPRoute/web, the Action create, update or delete, RequestedAt, and at \
+             most {REPORT_BYTES_MAX} bytes"
+        )));
+    }
+    if !datacenter.is_history_enabled() || !datacenter.published.look(|store| store.has_history()) {
+        return Err(ApiError::bad_request(
+            "changes are not being recorded: check enable_change_history on every server",
+        ));
+    }
+
+    // A time of the caller's choice could hide the record in the past, or beyond what a date can be.
+    let now = datacenter.now().0;
+    change.requested_at =
+        change.requested_at.clamp(now.saturating_sub(REPORT_AGE_MAX_MILLIS), now + REPORT_SKEW_MILLIS);
+
+    // Every release applies this entry, which changes nothing but the history.
+    let mut author = datacenter.caller(credential);
+    author.report(change);
+    acting_for(author, datacenter.carry_out(LeaderTask::Initialize, Command::SessionsExpire(Vec::new()))).await
+}
+
 impl ServerDatacenter {
     pub(crate) fn is_history_enabled(&self) -> bool {
         self.options.extensions.read().change_history_enabled
@@ -69,15 +108,25 @@ impl ServerDatacenter {
         if !self.is_history_enabled() {
             return None;
         }
+
+        let acting = change.task().and_then(|_| AUTHOR.try_with(Author::clone).ok());
         self.published.look(|store| {
             let is_stamped = match store.has_history() {
-                true => change.get().is_recorded(),
+                true => change.get().is_recorded() || acting.as_ref().is_some_and(Author::has_report),
                 false => self.history_support.0.load(Ordering::Relaxed),
             };
-            is_stamped.then(|| match change.task() {
+            if !is_stamped {
+                return None;
+            }
+
+            let mut author = match change.task() {
                 None => store.author(change.rules(), origin::current()),
-                Some(task) => AUTHOR.try_with(Author::clone).unwrap_or_else(|_| Author::of_task(task)),
-            })
+                Some(task) => acting.unwrap_or_else(|| Author::of_task(task)),
+            };
+            for view in change.get().unreadable(store).into_iter().filter_map(|value| views::view(self, value)) {
+                author.add_view(view);
+            }
+            Some(author)
         })
     }
 }

@@ -1,5 +1,6 @@
 //! Optional server settings, which default to the behavior of a server without them.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use lictor_config::{Config, Extensions, InitialTokens};
@@ -19,10 +20,14 @@ pub(crate) struct ServerOptions {
     pub(crate) is_wan_relay_disabled: bool,
     /// The memory that the server may use, if it is known. The default limit on watches follows from it.
     pub(crate) memory_bytes: Option<u64>,
+    /// Where the audit log stores how far it has written. `None` without a data directory.
+    pub(crate) audit_position_file: Option<PathBuf>,
     /// Read at each use, because a reload replaces them.
     pub(crate) extensions: Arc<RwLock<Extensions>>,
     /// Wakes the CA's leader task when `extensions` are replaced.
     pub(crate) reloaded: Arc<tokio::sync::Notify>,
+    /// The same for the audit log's task.
+    pub(crate) audit_reloaded: Arc<tokio::sync::Notify>,
 }
 
 impl ServerOptions {
@@ -33,8 +38,10 @@ impl ServerOptions {
             is_mesh_disabled: !config.mesh_enabled,
             is_wan_relay_disabled: !config.wan_relay_enabled,
             memory_bytes: None,
+            audit_position_file: config.data_dir.as_ref().map(|data| data.join(crate::audit_log::POSITION_FILE)),
             extensions: Arc::default(),
             reloaded: Arc::default(),
+            audit_reloaded: Arc::default(),
         }
     }
 

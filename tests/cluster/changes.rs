@@ -18,8 +18,7 @@ async fn put(client: &Client, path: &str, query: &[(&str, &str)], body: Value) -
 }
 
 fn lines(page: &Value) -> Vec<String> {
-    let line =
-        |it: &Value| format!("{} {} {}", it["Action"], it["Name"], it["Actor"]["KubernetesUser"]).replace('"', "");
+    let line = |it: &Value| format!("{} {} {}", it["Action"], it["Name"], it["Actor"]["ClaimedUser"]).replace('"', "");
     page["Changes"].as_array().expect("a list").iter().map(line).collect()
 }
 
@@ -50,7 +49,7 @@ async fn changes_name_their_actor_and_survive_kill_9() {
     let own = changes(&team, &[]).await.expect("changes");
     assert_eq!(lines(&own), ["set shop/a null"]);
     let actor = &own["Changes"][0]["Actor"];
-    assert_eq!((&actor["AccessorID"], &actor["Identity"]), (&token["AccessorID"], &json!("deployer")));
+    assert_eq!((&actor["AccessorID"], &actor["TokenDescription"]), (&token["AccessorID"], &json!("deployer")));
     assert!(
         actor["Agent"] == "c1" && actor["SourceAddress"].as_str().is_some_and(|it| it.starts_with("127.")),
         "{actor}"
@@ -63,7 +62,7 @@ async fn changes_name_their_actor_and_survive_kill_9() {
         Command::new(lictor()).args(flags.split(' ')).env("CONSUL_HTTP_TOKEN", ROOT).output().expect("the CLI");
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(
-        printed.contains("db  by ann (token") && printed.ends_with("Sources[web].Action: added deny\n"),
+        printed.contains("unverified user \"ann\")") && printed.ends_with("Sources[web].Action: added deny\n"),
         "{output:?}"
     );
     let logged = eventually("the audit log", START_LIMIT, || async {

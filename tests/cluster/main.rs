@@ -2,6 +2,7 @@
 //! change.
 
 mod address_change;
+mod audit;
 mod blocking;
 mod certificates;
 mod changes;

@@ -298,6 +298,7 @@ fn teams() {
         phase("machine", 120, teams::machine_is_not_of_the_namespace_that_it_is_named_like),
         phase("views", 240, teams::views::team_sees_only_its_namespace),
         phase("budgets", 590, teams::budgets::proxies_stay_within_their_memory_limits),
+        phase("object-history", 300, teams::history::changes_of_other_objects_name_the_user),
     ];
     suite::run("teams", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }
@@ -352,6 +353,7 @@ fn issuers() {
         phase("catalog", 60, workloads::appear_in_the_catalog),
         phase("call", 60, mesh::a_call_needs_an_intention),
         phase("cert-manager", 1500, platforms::mesh_issuers::cert_manager_signs),
+        phase("approval", 1000, platforms::mesh_issuers::cert_manager_waits_for_approval),
         phase("vault", 800, platforms::mesh_issuers::vault_signs_after_a_kubernetes_login),
     ];
     suite::run("issuers", CLUSTER, &phases);

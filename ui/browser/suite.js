@@ -11,6 +11,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { chromium } from "playwright-core";
 import { aclTests } from "./acl.js";
 import { fixture } from "./fixture.js";
+import { changeTests } from "./changes.js";
 import { peerTests } from "./peers.js";
 import { signOnTests } from "./sign-on.js";
 import { topologyTests } from "./topology.js";
@@ -188,6 +189,6 @@ test("a server's view and a node's are there, and a forgotten token shows nothin
   await page.getByText("Permission denied").first().waitFor();
 });
 
-for (const define of [aclTests, topologyTests, triageTests, trafficTests, peerTests, signOnTests]) define(fixture(agent, token, () => page));
+for (const define of [aclTests, topologyTests, triageTests, trafficTests, peerTests, signOnTests, changeTests]) define(fixture(agent, token, () => page));
 
 test("nothing that people wrote was run", () => assert.deepEqual(wrong, []));

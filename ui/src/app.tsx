@@ -9,6 +9,7 @@ import { ASK_TOKEN, Dialog, go, Link, Problem, useDoing } from "./parts";
 import { type Place, place, type View } from "./route";
 import { TopologyPage } from "./topology/page";
 import { MapPage } from "./traffic/page";
+import { Changes } from "./views/changes";
 import { Intentions } from "./views/intentions";
 import { KeyPage, NewKey } from "./views/key";
 import { Keys } from "./views/keys";
@@ -26,6 +27,7 @@ const SECTIONS: { to: View; label: string; views: View["name"][] }[] = [
   { to: { name: "intentions" }, label: "Intentions", views: ["intentions"] },
   { to: { name: "acls", kind: "tokens" }, label: "Access control", views: ["acls", "acl", "new acl"] },
   { to: { name: "peers" }, label: "Peers", views: ["peers"] },
+  { to: { name: "changes" }, label: "Changes", views: ["changes"] },
   { to: { name: "servers" }, label: "Servers", views: ["servers"] },
 ];
 
@@ -151,6 +153,8 @@ function Shown({ dc, view }: Place) {
       return <Intentions dc={dc} />;
     case "peers":
       return <Peers dc={dc} />;
+    case "changes":
+      return <Changes dc={dc} />;
     case "servers":
       return <Servers dc={dc} />;
   }

@@ -18,6 +18,7 @@ export type View =
   | { name: "new key"; folder: string }
   | { name: "intentions" }
   | { name: "peers" }
+  | { name: "changes" }
   | { name: "servers" };
 
 export interface Place {
@@ -82,6 +83,8 @@ function view(section: string, first: string, rest: string): View {
       return { name: "intentions" };
     case "peers":
       return { name: "peers" };
+    case "changes":
+      return { name: "changes" };
     case "servers":
     case "overview":
       return { name: "servers" };

@@ -26,6 +26,10 @@ rules:
   - apiGroups: [lictor.dev]
     resources: [consulaclpolicies/status, consulacltokens/status]
     verbs: [patch]
+  # The history confirms that a workload's change was stored.
+  - apiGroups: [apps]
+    resources: [deployments, daemonsets]
+    verbs: [list]
   - apiGroups: [admissionregistration.k8s.io]
     resources: [validatingwebhookconfigurations]
     resourceNames: [{{ include "lictor.clusterName" . }}-injector]
@@ -98,6 +102,38 @@ webhooks:
         apiVersions: [v1alpha1]
         operations: [UPDATE]
         resources: [consuldatacenters]
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [namespaces]
+      - apiGroups: [apps]
+        apiVersions: [v1]
+        operations: [CREATE, UPDATE]
+        resources: [deployments, statefulsets, daemonsets]
+      {{- if (.Values.gateways).enabled }}
+      - apiGroups: [gateway.networking.k8s.io]
+        apiVersions: ["*"]
+        operations: [CREATE, UPDATE, DELETE]
+        resources: [gatewayclasses, gateways, listenersets, httproutes, grpcroutes, tlsroutes, tcproutes, referencegrants, backendtlspolicies]
+      - apiGroups: [lictor.dev]
+        apiVersions: [v1alpha1]
+        operations: [CREATE, UPDATE, DELETE]
+        resources: [gatewaytrafficpolicies, gatewayparameters]
+      - apiGroups: [consul.hashicorp.com]
+        apiVersions: [v1alpha1]
+        operations: [CREATE, UPDATE, DELETE]
+        resources: [gatewayclassconfigs, gatewaypolicies, meshservices, routeauthfilters]
+      {{- end }}
+    matchConditions:
+      - name: is-not-the-operator
+        expression: request.userInfo.username != 'system:serviceaccount:{{ .Release.Namespace }}:{{ include "lictor.name" . }}-operator'
+      # Other workloads must not wait for the operator.
+      - name: is-no-workload-or-has-our-keys
+        expression: >-
+          request.resource.group != 'apps' ||
+          [object, oldObject].exists(version, version != null && has(version.spec.template.metadata) &&
+          ['labels', 'annotations'].exists(field, field in version.spec.template.metadata &&
+          version.spec.template.metadata[field].exists(key, key.startsWith('lictor.dev/') || key.startsWith('consul.hashicorp.com/'))))
   # These two only warn, so a datacenter can be installed together with the operator.
   {{- range $kind := list "datacenter" "service" }}
   - name: {{ $kind }}.lictor.dev

@@ -112,7 +112,7 @@ rules:
     verbs: [get, list, watch, update, patch, delete]
   - apiGroups: [events.k8s.io]
     resources: [events]
-    verbs: [get, delete]
+    verbs: [get, list, watch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -125,6 +125,8 @@ pub struct Client {
     /// The complete `Authorization` header value.
     basic_auth: Option<String>,
     datacenter: Option<String>,
+    /// A query parameter of every request.
+    parameter: Option<(&'static str, String)>,
     /// See [`Client::may_have_hidden_results`].
     may_have_hidden: Arc<AtomicBool>,
     was_filtered: Arc<AtomicBool>,
@@ -175,6 +177,7 @@ impl Client {
             token,
             basic_auth,
             datacenter,
+            parameter: None,
             may_have_hidden: Arc::default(),
             was_filtered: Arc::default(),
         }
@@ -184,6 +187,13 @@ impl Client {
     #[must_use]
     pub fn in_datacenter(&self, name: &str) -> Self {
         Self { datacenter: Some(name.to_owned()), ..self.clone() }
+    }
+
+    /// Adds a query parameter to every request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_parameter(self, name: &'static str, value: String) -> Self {
+        Self { parameter: Some((name, value)), ..self }
     }
 
     /// The agent's host name or IP address; `localhost` for a Unix socket.
@@ -319,7 +329,8 @@ impl Client {
     fn url(&self, path: &str, query: &[(&str, &str)]) -> String {
         let mut url = format!("{}{path}", self.base);
         let datacenter = self.datacenter.as_deref().map(|name| ("dc", name));
-        for (at, (key, value)) in query.iter().copied().chain(datacenter).enumerate() {
+        let parameter = self.parameter.as_ref().map(|(name, value)| (*name, value.as_str()));
+        for (at, (key, value)) in query.iter().copied().chain(datacenter).chain(parameter).enumerate() {
             url.push(if at == 0 { '?' } else { '&' });
             url.push_str(key);
             if !value.is_empty() {

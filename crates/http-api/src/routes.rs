@@ -338,7 +338,7 @@ fn access_control() -> Table {
         ("/v1/acl/oidc/auth-url", endpoint().post(oidc::auth_url)),
         ("/v1/acl/oidc/callback", endpoint().post(oidc::callback)),
         ("/v1/internal/ui/oidc-auth-methods", endpoint().get(oidc::methods)),
-        (lictor_types::history::PATH, endpoint().get(changes::list)),
+        (lictor_types::history::PATH, endpoint().get(changes::list).put(changes::report)),
         ("/v1/acl/replication", endpoint().get(acl::replication)),
         ("/v1/acl/tokens", endpoint().get(acl_tokens::list)),
         ("/v1/acl/token", endpoint().put(acl_tokens::create)),

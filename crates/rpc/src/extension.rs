@@ -10,6 +10,7 @@ mod query;
 use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_peering::{PeeringCommand, SetIntentions, StreamStatus};
+use lictor_types::history::ReportedChange;
 use lictor_types::issuer::IssuerCommand;
 use lictor_types::rpc::SignLeaf;
 use lictor_types::{ApiError, Credential, NodeName, Token};
@@ -71,6 +72,9 @@ pub enum ExtendedCommand {
     /// A step of a single sign-on. It needs no token.
     #[n(12)]
     Oidc(#[n(0)] OidcCommand),
+    /// Adds the change of a Kubernetes object to the history.
+    #[n(13)]
+    ReportChange(#[n(0)] Box<ReportedChange>),
 }
 
 impl ExtendedCommand {
@@ -78,7 +82,12 @@ impl ExtendedCommand {
     pub fn is_of_user(&self) -> bool {
         matches!(
             self,
-            Self::Peering(_) | Self::SetIntentions(_) | Self::SignMeshGateway(_) | Self::Issuer(_) | Self::Oidc(_)
+            Self::Peering(_)
+                | Self::SetIntentions(_)
+                | Self::SignMeshGateway(_)
+                | Self::Issuer(_)
+                | Self::Oidc(_)
+                | Self::ReportChange(_)
         )
     }
 }

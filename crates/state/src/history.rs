@@ -6,18 +6,18 @@
 //! - No secret and no KV value is recorded.
 //! - The history is not in the state hash, so a released server, which skips stamps, never seems to diverge.
 
-mod difference;
 mod log;
 mod query;
 mod stamp;
 mod subject;
 #[cfg(test)]
 mod tests;
+mod view;
 
 use imbl::OrdMap;
 use lictor_types::acl::AclRow;
 use lictor_types::command::Effect;
-use lictor_types::history::{Actor, Difference, kind};
+use lictor_types::history::{Actor, Difference, ReportedChange, difference, kind};
 use lictor_types::reserved_keys::folder_of;
 use lictor_types::transaction::{TransactionKvVerb, TransactionOperation};
 use lictor_types::{Command, Envelope, KvVerb, Timestamp, encoding};
@@ -29,6 +29,7 @@ pub(crate) use log::Chunk;
 use log::{Log, Record};
 pub use stamp::{Author, Stamp};
 use subject::Subject;
+pub use view::{Unreadable, View};
 
 const MIB: usize = 1024 * 1024;
 const DAY_MILLIS: u64 = 24 * 60 * 60 * 1000;
@@ -82,17 +83,44 @@ impl History {
 pub trait Recorded {
     /// Whether it needs a stamp.
     fn is_recorded(&self) -> bool;
+
+    /// The values of its subject that need a [`View`], before and after the change.
+    fn unreadable<'a>(&'a self, store: &'a Store) -> Vec<Unreadable<'a>>;
 }
 
 impl Recorded for Command {
     fn is_recorded(&self) -> bool {
         matches!(self, Self::RestoreCommit(_)) || kv_writes(self).next().is_some() || Subject::of(self).is_some()
     }
+
+    fn unreadable<'a>(&'a self, store: &'a Store) -> Vec<Unreadable<'a>> {
+        let mut values = Subject::of(self).map(|subject| subject.unreadable(store)).unwrap_or_default();
+        match self {
+            Self::AclSet(set) => {
+                if let AclRow::AuthMethod(method) = &set.row {
+                    values.push(Unreadable::MethodConfig(&method.sealed_config));
+                }
+            }
+            Self::AuthorityReplace(replacement) => values.push(Unreadable::Chain(&replacement.record.intermediate_pem)),
+            _ => {}
+        }
+
+        values
+    }
 }
 
 impl Recorded for ExtendedChange {
     fn is_recorded(&self) -> bool {
         Subject::of_extended(self).is_some()
+    }
+
+    fn unreadable<'a>(&'a self, store: &'a Store) -> Vec<Unreadable<'a>> {
+        let Self::Issuer(change) = self else { return Vec::new() };
+
+        let mut values = Subject::Ca.unreadable(store);
+        values.extend(change.issuer.iter().flat_map(subject::unreadable_of_issuer));
+        values.extend(change.replacement.iter().map(|next| Unreadable::Chain(&next.record.intermediate_pem)));
+        values
     }
 }
 
@@ -136,6 +164,10 @@ impl Store {
         }
         let before = self.index;
         let applied = self.apply(envelope);
+        if let Some(reported) = stamp.details().reported {
+            self.record_reported(reported, stamp);
+        }
+
         let record = |kind, name, action| Record::new(self.index, time, kind, name, action, stamp.actor);
         if matches!(envelope.command, Command::RestoreCommit(_)) {
             if self.index != before && applied.outcome.effect == Effect::Applied {
@@ -172,9 +204,11 @@ impl Store {
         time: Timestamp,
         apply: impl FnOnce(&mut Self) -> Applied,
     ) -> Applied {
-        let before = subject.describe(self);
+        let views = stamp.details().views;
+        let before = subject.describe(self, &views);
         let applied = apply(self);
-        let after = subject.describe(self);
+        let after = subject.describe(self, &views);
+
         let differences: Vec<Difference> =
             difference::between(before.as_ref().map(|it| &it.fields), after.as_ref().map(|it| &it.fields));
         let (action, object) = match (before, after) {
@@ -189,6 +223,18 @@ impl Store {
         let namespace = if stamp.is_shared { record.namespace } else { "" };
         self.history.policy.push(&format!("{} {} {namespace}", stamp.writer, record.kind), &record, self.leader_time);
         applied
+    }
+
+    /// The operator repeats a report whose response it has missed.
+    fn record_reported(&mut self, reported: ReportedChange, stamp: Stamp<'_>) {
+        let ReportedChange { requested_at, name, namespace, action, differences, .. } = reported;
+        let record = Record::new(self.index, Timestamp(requested_at), kind::KUBERNETES, &name, &action, stamp.actor);
+        let record = Record { namespace: &namespace, differences, ..record };
+
+        let writer = format!("{} {} {namespace}", stamp.writer, record.kind);
+        if !self.history.policy.has_recent(&writer, &record) {
+            self.history.policy.push(&writer, &record, self.leader_time);
+        }
     }
 
     fn remember_login(&mut self, command: &Command, stamp: Stamp<'_>, applied: &Applied) {

@@ -68,7 +68,7 @@ pub use changes::Changes;
 pub use extension::{ExtendedChange, ExtendedEnvelope};
 pub use health::TurnedCritical;
 #[doc(hidden)]
-pub use history::{Author, Recorded, Stamp};
+pub use history::{Author, Recorded, Stamp, Unreadable, View};
 pub use import::Dates;
 pub use query::Answered;
 pub use route_table::{RowChange, StoredScope};

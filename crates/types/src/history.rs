@@ -1,5 +1,8 @@
 //! The history of changes: who changed what, and when. Internal.
 
+pub mod difference;
+mod secrets;
+
 use std::net::IpAddr;
 
 use minicbor::{Decode, Encode};
@@ -13,6 +16,10 @@ pub const FEATURE: &str = "change-history";
 pub const PATH: &str = "/v1/changes";
 /// The query parameter of a write that names [`Origin::user`].
 pub const USER_PARAMETER: &str = "applied-by";
+/// The environment variable from which the CLI takes [`USER_PARAMETER`].
+pub const USER_VARIABLE: &str = "LICTOR_APPLIED_BY";
+/// The accessor of the token with which the operator writes.
+pub const OPERATOR_ACCESSOR: &str = "6c696374-6f72-4000-8000-00000000006f";
 /// The most changes of one page.
 pub const LIMIT_MAX: u32 = 1_000;
 
@@ -23,6 +30,7 @@ pub mod kind {
     pub const CA: &str = "ca";
     pub const PEERING: &str = "peering";
     pub const SNAPSHOT: &str = "snapshot";
+    pub const KUBERNETES: &str = "kubernetes";
     pub const POLICY: &str = "acl-policy";
     pub const ROLE: &str = "acl-role";
     pub const TOKEN: &str = "acl-token";
@@ -36,7 +44,7 @@ pub mod kind {
 /// The kinds that `name`, of a kind or a group, stands for. `None` if it is unknown.
 pub fn kinds_of(name: &str) -> Option<Vec<&'static str>> {
     let config = || ConfigKind::ALL.into_iter().map(ConfigKind::as_str).chain([kind::INTENTIONS]);
-    let mesh = || config().chain(kind::ACL).chain([kind::CA, kind::PEERING, kind::SNAPSHOT]);
+    let mesh = || config().chain(kind::ACL).chain([kind::CA, kind::PEERING, kind::SNAPSHOT, kind::KUBERNETES]);
     Some(match name {
         "intention" | "intentions" => vec![kind::INTENTIONS],
         "acl" => kind::ACL.into(),
@@ -57,7 +65,7 @@ pub struct Origin {
     /// The client agent, by its certificate.
     #[n(1)]
     pub agent: Option<String>,
-    /// The Kubernetes user for whom the caller writes. It counts only from a token with `operator:write`.
+    /// The user for whom the caller claims to write. It counts only from a token with `operator:write`.
     #[n(2)]
     pub user: Option<String>,
 }
@@ -90,16 +98,18 @@ pub struct Actor {
     #[n(5)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-}
-
-impl Actor {
-    /// The most specific name.
-    pub fn name(&self) -> &str {
-        [&self.kubernetes_user, &self.identity, &self.accessor_id]
-            .into_iter()
-            .find_map(Option::as_deref)
-            .unwrap_or("anonymous")
-    }
+    /// Not verified: whoever may write the token can choose it.
+    #[n(6)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_description: Option<String>,
+    /// Not verified: [`Origin::user`] of a caller that is not the operator.
+    #[n(7)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claimed_user: Option<String>,
+    /// Absent in the records of 0.4.0, whose `identity` and `kubernetes_user` may be mere claims.
+    #[n(8)]
+    #[serde(skip)]
+    pub separates_claims: Option<bool>,
 }
 
 /// One changed field.
@@ -114,6 +124,33 @@ pub struct Difference {
     pub old: Option<String>,
     #[n(2)]
     pub new: Option<String>,
+}
+
+impl Difference {
+    /// The size of its path and values.
+    pub fn bytes(&self) -> usize {
+        self.field.len() + self.old.iter().chain(&self.new).map(String::len).sum::<usize>()
+    }
+}
+
+/// A change of a Kubernetes object, which the operator reports because the servers do not store that object.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[cbor(map)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct ReportedChange {
+    /// When the user requested it, in milliseconds since 1970. With the name, it identifies a repeated report.
+    #[n(0)]
+    pub requested_at: u64,
+    /// `KIND/NAME`.
+    #[n(1)]
+    pub name: String,
+    #[n(2)]
+    pub namespace: String,
+    #[n(3)]
+    pub action: String,
+    #[n(4)]
+    pub differences: Vec<Difference>,
 }
 
 /// One change of one object.

@@ -13,7 +13,7 @@ use aws_lc_rs::{constant_time, hmac};
 use data_encoding::HEXLOWER;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::events::v1::Event;
-use kube::api::{DeleteParams, DynamicObject, PostParams};
+use kube::api::{DeleteParams, DynamicObject, PostParams, Preconditions};
 use kube::{Api, Client, ResourceExt};
 use lictor_crds::policy::{CONSUL_GROUP, Kind};
 use serde_json::{Value, json};
@@ -100,27 +100,56 @@ impl Authors {
     /// Stores that `user` requests `change` of `resource`. `verb` is for those who read the Event.
     pub(crate) async fn record(&self, change: &Change, resource: ObjectReference, verb: &str, user: &str) {
         let Some(signature) = self.sign(&json!([change.0, resource.uid, user])) else { return };
-        let name = change.event_name();
+
+        let mut event = self.event(change.event_name(), resource, verb, user);
+        event.metadata.annotations = Some([(USER.into(), user.into()), (SIGNATURE.into(), signature)].into());
+        self.store(&event).await;
+    }
+
+    /// An Event that describes a change to those who read it.
+    pub(super) fn event(&self, name: String, resource: ObjectReference, verb: &str, user: &str) -> Event {
         let [kind, namespace, subject] =
-            [&resource.kind, &resource.namespace, &resource.name].map(|it| it.as_deref().unwrap_or_default());
+            [&resource.kind, &resource.namespace, &resource.name].map(|part| part.as_deref().unwrap_or_default());
         let note = format!("{verb} {kind} {namespace}/{subject} by {user}");
         let instance = self.pod.name.as_deref().unwrap_or_default();
+
         let mut event = events::event("Normal", &self.pod, "ChangeRequested", &note, instance);
-        event.metadata.name = Some(name.clone());
-        event.metadata.annotations = Some([(USER.into(), user.into()), (SIGNATURE.into(), signature)].into());
+        event.metadata.name = Some(name);
         event.related = Some(resource);
+        event
+    }
+
+    /// Replaces any Event of the same name.
+    pub(super) async fn store(&self, event: &Event) {
+        let name = event.name_any();
         let write = async {
-            match self.events.create(&PostParams::default(), &event).await {
+            match self.events.create(&PostParams::default(), event).await {
                 // An earlier request for the same change has failed, or has been undone. Events are immutable.
                 Err(kube::Error::Api(status)) if status.is_already_exists() => {
                     self.events.delete(&name, &DeleteParams::default()).await?;
-                    self.events.create(&PostParams::default(), &event).await
+                    self.events.create(&PostParams::default(), event).await
                 }
                 result => result,
             }
         };
         if let Err(error) = within_timeout(write).await {
-            tracing::warn!(error, change = note, "failed to store the user of a change; the history will lack it");
+            let change = &event.note;
+            tracing::warn!(error, change, "failed to store the user of a change; the history will lack it");
+        }
+    }
+
+    /// The Events of the operator's namespace.
+    pub(crate) fn events(&self) -> &Api<Event> {
+        &self.events
+    }
+
+    /// Deletes `event`, unless it is gone or a later request has replaced it.
+    pub(crate) async fn delete(&self, event: &Event) -> kube::Result<()> {
+        let same_uid =
+            DeleteParams::default().preconditions(Preconditions { uid: event.uid(), resource_version: None });
+        match self.events.delete(&event.name_any(), &same_uid).await {
+            Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
+            result => result.map(drop),
         }
     }
 
@@ -140,11 +169,14 @@ impl Authors {
         };
         let user = event.annotations().get(USER)?;
         let uid = uid.or(event.related.as_ref()?.uid.as_deref());
-        let expected = self.sign(&json!([change.0, uid, user]))?;
-        is_equal(&expected, event.annotations().get(SIGNATURE)?).then(|| user.clone())
+        self.has_signed(&json!([change.0, uid, user]), event.annotations().get(SIGNATURE)?).then(|| user.clone())
     }
 
-    fn sign(&self, value: &Value) -> Option<String> {
+    pub(super) fn has_signed(&self, value: &Value, signature: &str) -> bool {
+        self.sign(value).is_some_and(|expected| is_equal(&expected, signature))
+    }
+
+    pub(super) fn sign(&self, value: &Value) -> Option<String> {
         Some(HEXLOWER.encode(hmac::sign(self.state().key.as_ref()?, value.to_string().as_bytes()).as_ref()))
     }
 

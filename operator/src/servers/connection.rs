@@ -12,18 +12,21 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::ServerError;
+use super::own_token::{self, WithOwnToken};
 use crate::k8s::names::{HTTPS_PORT, Names};
 
 /// Query parameters.
 pub(crate) type Query<'a> = &'a [(&'a str, &'a str)];
 
 /// What the servers and the operator authenticate each other with.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Credentials {
     /// Certificate of the server CA.
     pub ca_pem: String,
     /// The secret of an ACL token.
     pub token: String,
+    /// Whether that is the datacenter's management token, from which the operator's own follows.
+    pub is_management: bool,
 }
 
 /// The Kubernetes user for whom the operator writes, if any. The servers record it in their history.
@@ -104,12 +107,21 @@ impl Connector for Https {
         ordinal: i32,
         credentials: &Credentials,
     ) -> Result<Arc<dyn Connection>, ClientError> {
-        Ok(Arc::new(Client::new(ClientSettings {
-            address: format!("https://{}:{HTTPS_PORT}", names.pod_host(ordinal)),
-            ca_pem: Some(credentials.ca_pem.clone()),
-            token: Some(credentials.token.clone()),
-            ..ClientSettings::default()
-        })?))
+        let client = |token: &str| {
+            let settings = ClientSettings {
+                address: format!("https://{}:{HTTPS_PORT}", names.pod_host(ordinal)),
+                ca_pem: Some(credentials.ca_pem.clone()),
+                token: Some(token.to_owned()),
+                ..ClientSettings::default()
+            };
+            Client::new(settings).map(Arc::new)
+        };
+        if !credentials.is_management {
+            return Ok(client(&credentials.token)?);
+        }
+
+        let secret = own_token::secret(&credentials.token);
+        Ok(Arc::new(WithOwnToken { management: client(&credentials.token)?, own: client(&secret)?, secret }))
     }
 }
 

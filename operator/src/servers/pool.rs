@@ -51,7 +51,7 @@ impl Pool {
         let secret = secrets.get(&names.bootstrap_token()).await?;
         let token = secret.data.and_then(|mut data| data.remove("token")).unwrap_or_default();
         let token = String::from_utf8_lossy(&token.0).trim().to_owned();
-        let credentials = Credentials { ca_pem: ca_pem.to_owned(), token };
+        let credentials = Credentials { ca_pem: ca_pem.to_owned(), token, is_management: true };
         Ok(self.servers.insert(Servers::new(self.connector.clone(), names, credentials, replicas, self.policy)))
     }
 }

@@ -1,4 +1,6 @@
-//! The webhook that stores who changes a policy resource or a datacenter. It rejects nothing.
+//! The webhook that stores who changes a resource that decides who may call what. It rejects nothing.
+
+use std::time::SystemTime;
 
 use axum::Json;
 use axum::extract::State;
@@ -9,10 +11,12 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
+use lictor_types::Timestamp;
 use tokio::time::Instant;
 
 use crate::controllers::policy::resource::Resource;
 use crate::k8s::authors::{Authors, Change};
+use crate::k8s::change_requests::ChangeRequest;
 use crate::metrics::METRICS;
 
 /// The name of this webhook in the chart.
@@ -33,11 +37,27 @@ async fn admit(State(authors): State<Authors>, uri: Uri, Json(body): Json<Admiss
     };
     let started = Instant::now();
     if let Some(user) = request.user_info.username.as_deref().filter(|_| !request.dry_run) {
-        record(&authors, request.old_object.as_ref(), request.object.as_ref(), user).await;
+        let versions @ [old, new] = [request.old_object.as_ref(), request.object.as_ref()];
+        tokio::join!(
+            record(&authors, old, new, user),
+            request_report(&authors, &request.resource.resource, versions, user)
+        );
     }
     let response = AdmissionResponse::from(&request);
     METRICS.admitted("record", started, &response);
     Json(response.into_review()).into_response()
+}
+
+/// A policy resource is left out, because the servers record the write that it causes.
+async fn request_report(authors: &Authors, resource: &str, versions: [Option<&DynamicObject>; 2], user: &str) {
+    if versions.into_iter().flatten().any(|object| Resource::parse(object).is_some()) {
+        return;
+    }
+
+    let now = Timestamp::from(SystemTime::now());
+    if let Some(request) = ChangeRequest::new(authors, resource, versions, user, now.0) {
+        request.store(authors).await;
+    }
 }
 
 /// Stores that `user` replaces `old` with `new`, unless the operator would not notice a difference.
@@ -47,11 +67,13 @@ pub(crate) async fn record(authors: &Authors, old: Option<&DynamicObject>, new: 
     if old.is_some_and(|old| old.metadata.deletion_timestamp.is_some()) {
         return;
     }
+
+    let is_datacenter = object.types.as_ref().is_some_and(|types| types.kind == "ConsulDatacenter");
     let (verb, change) = match (Resource::parse(object), old, new) {
         (Some(resource), _, None) => ("delete", Change::deleted(resource.kind, &resource.id())),
         (Some(resource), None, _) => ("create", resource.change),
         (Some(resource), Some(old), _) if Change::applied(old) != resource.change => ("update", resource.change),
-        (None, Some(old), Some(new)) if old.metadata.generation != new.metadata.generation => {
+        (None, Some(old), Some(new)) if is_datacenter && old.metadata.generation != new.metadata.generation => {
             ("update", Change::of_datacenter(new))
         }
         _ => return,

@@ -5,7 +5,7 @@ use lictor_types::{ApiError, Credential, Requirement, Resource};
 use tokio::time::Instant;
 
 use super::ServerDatacenter;
-use crate::history::acting_for;
+use crate::history::{self, acting_for};
 
 impl ServerDatacenter {
     /// Retries within the hold time, so `command` must be idempotent.
@@ -75,6 +75,9 @@ impl ServerDatacenter {
                     .map(|()| ExtendedOutcome::Done)
             }
             ExtendedCommand::Oidc(command) => Box::pin(self.execute_oidc(command)).await,
+            ExtendedCommand::ReportChange(change) => {
+                Box::pin(history::record_reported(self, credential, *change)).await.map(|()| ExtendedOutcome::Done)
+            }
             ExtendedCommand::PeeringStreams => Ok(ExtendedOutcome::PeeringStreams(self.peerings.streams())),
             ExtendedCommand::SetIntentions(set) => Box::pin(self.set_peered_intentions(credential, set)).await,
             ExtendedCommand::SignMeshGateway(request) => {

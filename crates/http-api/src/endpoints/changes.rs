@@ -2,14 +2,17 @@
 
 use std::time::SystemTime;
 
-use lictor_rpc::extension::{ExtendedAnswer, ExtendedQuery};
+use axum::response::IntoResponse;
+use lictor_config::decode::{self, Names};
+use lictor_rpc::extension::{ExtendedAnswer, ExtendedCommand, ExtendedQuery};
 use lictor_types::history::{HistoryPage, HistoryQuery, LIMIT_MAX, kinds_of};
 use lictor_types::{ApiError, Index, Timestamp, duration};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use crate::body::JsonBody;
 use crate::error::{HandlerResult, unexpected};
-use crate::extract::ReadContext;
+use crate::extract::{ReadContext, WriteContext};
 
 const LIMIT: u64 = 100;
 /// Each name is compared with every record.
@@ -27,14 +30,21 @@ pub(crate) async fn list(mut ctx: ReadContext) -> HandlerResult {
     }
 }
 
+/// `PUT /v1/changes`: the operator reports the change of a Kubernetes object.
+pub(crate) async fn report(ctx: WriteContext, body: JsonBody) -> HandlerResult {
+    let command = ExtendedCommand::ReportChange(Box::new(decode::decode(&body.0, Names::AnyCase)?));
+    ctx.datacenter().execute(&ctx.credential, command).await?;
+    Ok(().into_response())
+}
+
 fn query(ctx: &ReadContext) -> Result<HistoryQuery, ApiError> {
     let params = &ctx.params;
     let mut query = HistoryQuery::default();
     for kind in params.all("kind") {
         let unknown = || {
             ApiError::bad_request(format!(
-                "unknown kind {kind:?}: use intention, config, acl, ca, peering, snapshot, kv, mesh-policy, or a kind \
-                 such as service-defaults or acl-token"
+                "unknown kind {kind:?}: use intention, config, acl, ca, peering, snapshot, kubernetes, kv, mesh-policy, \
+                 or a kind such as service-defaults or acl-token"
             ))
         };
         query.kinds.extend(kinds_of(kind).ok_or_else(unknown)?.into_iter().map(str::to_owned));

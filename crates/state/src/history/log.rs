@@ -17,6 +17,8 @@ use crate::tables::Key;
 const CHUNK_BYTES: usize = 4096;
 /// Further writers share one queue.
 const WRITERS_MAX: usize = 1024;
+/// How far back a repeated report is recognized.
+const RECENT_CHUNKS: usize = 64;
 
 /// A change as it is stored.
 #[derive(Encode, Decode)]
@@ -126,6 +128,17 @@ impl Log {
         }
     }
 
+    /// Whether the last records of `writer` have one of the same object and time.
+    pub(super) fn has_recent(&self, writer: &str, record: &Record<'_>) -> bool {
+        let queue = self.queues.get(writer).or_else(|| self.queues.get(""));
+        let chunks = queue.into_iter().flat_map(|queue| queue.chunks.iter().rev().take(RECENT_CHUNKS));
+        let mut records =
+            chunks.flat_map(|chunk| chunk.records()).filter_map(|(_, bytes)| minicbor::decode(bytes).ok());
+        records.any(|other: Record<'_>| {
+            (other.time, other.namespace, other.name) == (record.time, record.namespace, record.name)
+        })
+    }
+
     /// Drops the oldest chunk of `writer`.
     fn evict(&mut self, writer: &Key) {
         let Some(queue) = self.queues.get_mut(writer) else { return };
@@ -168,16 +181,22 @@ impl Log {
 
     /// The records that only `other` has, followed by its own.
     pub(super) fn merged(&self, other: &Self, now: Timestamp) -> Self {
-        let own: BTreeSet<&[u8]> = self.after(Index(0)).map(|(_, record)| record).collect();
+        // Releases differ in how they describe one change.
+        let key = |record: &Record<'_>| (record.index, record.time, record.name.to_owned(), record.action.to_owned());
+        let own = self.after(Index(0)).filter_map(|(_, bytes)| minicbor::decode(bytes).ok());
+        let own = BTreeSet::from_iter(own.map(|record| key(&record)));
+
         let mut merged = Self { queues: OrdMap::new(), bytes: 0, expired_on: 0, ..*self };
         for (log, is_own) in [(other, false), (self, true)] {
             for (writer, chunk) in log.chunks() {
-                let records = chunk.records().map(|(_, record)| record).filter(|it| is_own || !own.contains(it));
-                for record in records.filter_map(|it| minicbor::decode(it).ok()) {
-                    merged.push(writer, &record, Timestamp(chunk.day * DAY_MILLIS));
+                for record in chunk.records().filter_map(|(_, bytes)| minicbor::decode(bytes).ok()) {
+                    if is_own || !own.contains(&key(&record)) {
+                        merged.push(writer, &record, Timestamp(chunk.day * DAY_MILLIS));
+                    }
                 }
             }
         }
+
         merged.expire(now);
         merged
     }

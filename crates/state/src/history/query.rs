@@ -1,7 +1,7 @@
 //! Reads the changes that a query selects and its caller may see.
 
 use lictor_types::history::{Actor, Change, HistoryPage, HistoryQuery, LIMIT_MAX, kind};
-use lictor_types::{Access, ConfigKind, Index, Resource, encoding};
+use lictor_types::{Access, ConfigKind, Index, Resource};
 
 use super::log::Record;
 use crate::access::Rules;
@@ -30,7 +30,8 @@ impl Store {
             })
         };
         let records = records.into_iter().filter_map(|(_, bytes)| minicbor::decode::<Record<'_>>(bytes).ok());
-        let changes = records.filter(|it| is_selected(query, it) && is_visible(it)).map(change);
+        let changes = records.filter(|it| is_selected(query, it) && is_visible(it));
+        let changes = changes.map(|record| change(self.stored_actor(record.actor), record));
         let mut page = HistoryPage::default();
         for change in changes.filter(|it| query.actor.is_empty() || is_actor(&it.actor, &query.actor)) {
             let is_full = page.changes.len() >= query.limit.clamp(1, LIMIT_MAX) as usize;
@@ -69,7 +70,8 @@ fn is_selected(query: &HistoryQuery, record: &Record<'_>) -> bool {
 
 fn is_actor(actor: &Actor, part: &str) -> bool {
     let names = [&actor.accessor_id, &actor.identity, &actor.subject, &actor.kubernetes_user, &actor.agent];
-    names.into_iter().flatten().any(|name| name.contains(part))
+    let claims = [&actor.token_description, &actor.claimed_user];
+    names.into_iter().chain(claims).flatten().any(|name| name.contains(part))
         || actor.source_address.is_some_and(|it| it.to_string() == part)
 }
 
@@ -80,6 +82,7 @@ fn may_read(rules: &Rules, reads_peerings: bool, record: &Record<'_>) -> bool {
         kind::KV => reads(Resource::Key, record.name),
         kind::INTENTIONS => reads(Resource::Intention, record.name),
         kind::PEERING => reads_peerings,
+        kind::KUBERNETES if record.name.starts_with("ConsulDatacenter/") => reads(Resource::Operator, ""),
         kind::CA | kind::SNAPSHOT => reads(Resource::Operator, ""),
         acl if kind::ACL.contains(&acl) => reads(Resource::Acl, ""),
         entry => match entry.parse::<ConfigKind>().ok().and_then(|kind| need_to_read(kind, record.name)) {
@@ -89,7 +92,7 @@ fn may_read(rules: &Rules, reads_peerings: bool, record: &Record<'_>) -> bool {
     }
 }
 
-fn change(record: Record<'_>) -> Change {
+fn change(actor: Actor, record: Record<'_>) -> Change {
     let mut change = Change::default();
     change.index = record.index;
     change.time = record.time.to_rfc3339();
@@ -97,7 +100,7 @@ fn change(record: Record<'_>) -> Change {
     change.name = record.name.to_owned();
     change.namespace = record.namespace.to_owned();
     change.action = record.action.to_owned();
-    change.actor = encoding::decode(record.actor).unwrap_or_default();
+    change.actor = actor;
     change.differences = record.differences;
     change
 }

@@ -1,11 +1,13 @@
 //! What the leader adds to a log entry, so that its change is recorded.
 
-use lictor_types::history::{Actor, Origin};
+use lictor_types::history::{Actor, OPERATOR_ACCESSOR, Origin, ReportedChange};
 use lictor_types::{Access, Resource, encoding};
 use minicbor::{Decode, Encode};
 
+use super::View;
 use crate::access::{LeaderTask, Rules};
 use crate::store::Store;
+use crate::tables::Key;
 
 /// Maximum bytes of a name in an [`Actor`].
 const NAME_BYTES_MAX: usize = 256;
@@ -24,6 +26,26 @@ pub struct Stamp<'a> {
     pub(super) is_shared: bool,
     #[n(3)]
     pub(super) is_login: bool,
+    /// Encoded [`Details`]. A server of 0.4.0 skips them.
+    #[cbor(b(4), with = "minicbor::bytes")]
+    details: Option<&'a [u8]>,
+}
+
+/// What a record needs beyond its entry and the state.
+#[derive(Clone, Debug, Default, Encode, Decode)]
+#[cbor(map)]
+pub(super) struct Details {
+    #[n(0)]
+    pub(super) views: Vec<View>,
+    /// The entry itself then changes nothing.
+    #[n(1)]
+    pub(super) reported: Option<ReportedChange>,
+}
+
+impl Stamp<'_> {
+    pub(super) fn details(&self) -> Details {
+        self.details.and_then(|details| encoding::decode(details).ok()).unwrap_or_default()
+    }
 }
 
 /// An actor, with the share of the history that its changes use.
@@ -37,6 +59,7 @@ pub struct Author {
     /// Whether each namespace that it writes for has a share of its own.
     is_shared: bool,
     is_login: bool,
+    details: Option<Box<Details>>,
 }
 
 fn bounded(mut name: String) -> String {
@@ -50,7 +73,7 @@ impl Author {
         let mut actor = Actor::default();
         actor.source_address = origin.address;
         actor.agent = origin.agent.map(bounded);
-        Self { actor, writer: None, is_shared: false, is_login: false }
+        Self { actor, writer: None, is_shared: false, is_login: false, details: None }
     }
 
     /// A user whom the auth method `method` has just verified, with the claim `sub` if it has one.
@@ -73,16 +96,37 @@ impl Author {
         author
     }
 
+    /// Has the record show a value that the state cannot read.
+    pub fn add_view(&mut self, view: View) {
+        self.details.get_or_insert_default().views.push(view);
+    }
+
+    /// Has the entry record a change outside the state.
+    pub fn report(&mut self, change: ReportedChange) {
+        self.details.get_or_insert_default().reported = Some(change);
+    }
+
+    /// Whether [`Author::report`] has been called.
+    pub fn has_report(&self) -> bool {
+        self.details.as_ref().is_some_and(|details| details.reported.is_some())
+    }
+
     /// Encodes the log entry `envelope` with this author's stamp.
     pub fn stamp(&self, envelope: &impl Encode<()>) -> Vec<u8> {
-        let Self { actor, writer, is_shared, is_login } = self;
+        let Self { actor, writer, is_shared, is_login, details } = self;
         // Without ACLs, only their addresses tell writers apart.
         let address =
             actor.source_address.filter(|_| writer.is_none() && actor.accessor_id.is_none()).map(|it| it.to_string());
         let writer = [writer, &actor.accessor_id, &actor.agent, &address].into_iter().find_map(Option::as_deref);
         let actor = encoding::encode(actor);
-        let stamp =
-            Stamp { writer: writer.unwrap_or_default(), actor: &actor, is_shared: *is_shared, is_login: *is_login };
+        let details = details.as_ref().map(encoding::encode);
+        let stamp = Stamp {
+            writer: writer.unwrap_or_default(),
+            actor: &actor,
+            is_shared: *is_shared,
+            is_login: *is_login,
+            details: details.as_deref(),
+        };
         encoding::encode_with(envelope, Some(&stamp))
     }
 }
@@ -92,24 +136,50 @@ impl Store {
     #[doc(hidden)]
     pub fn author(&self, rules: &Rules, mut origin: Origin) -> Author {
         let is_shared = rules.permits(Resource::Operator, "", Access::Write);
-        let user = origin.user.take().filter(|_| is_shared);
+        let user = origin.user.take().filter(|_| is_shared).map(bounded);
         let mut author = Author { is_shared, ..Author::at(origin) };
-        author.actor.kubernetes_user = user.map(bounded);
-        let Some(accessor_id) = rules.accessor_id() else { return author };
-        author.actor.accessor_id = Some(accessor_id.to_owned());
-        let Some(token) = self.tokens.get(accessor_id) else { return author };
-        let login =
-            self.history.logins.get(accessor_id).filter(|_| !token.auth_method.is_empty()).map(ToString::to_string);
-        if login.is_some() {
-            author.actor.subject = self.history.subjects.get(accessor_id).map(ToString::to_string);
+        let actor = &mut author.actor;
+        actor.separates_claims = Some(true);
+        actor.accessor_id = rules.accessor_id().map(str::to_owned);
+
+        // Only the operator has its users from Kubernetes' admission.
+        if is_shared && rules.accessor_id() == Some(OPERATOR_ACCESSOR) {
+            actor.identity = Some("the operator".to_owned());
+            actor.kubernetes_user = user;
+            return author;
+        }
+        actor.claimed_user = user;
+
+        let Some(token) = rules.accessor_id().and_then(|id| self.tokens.get(id)) else { return author };
+        let id = token.accessor_id.as_str();
+        if let Some(login) = self.history.logins.get(id).filter(|_| !token.auth_method.is_empty()) {
+            actor.identity = Some(login.to_string());
+            actor.subject = self.history.subjects.get(id).map(ToString::to_string);
+            // Each login has a new token, which must not be a new share.
+            author.writer = Some(login.to_string());
+        } else if let Some(node) = &token.login_node {
+            actor.identity = Some(format!("the node {node}"));
+            author.writer = token.service_identities.first().map(|service| service.service_name.clone());
+        } else if !token.description.is_empty() {
+            actor.token_description = Some(bounded(token.description.clone()));
         }
 
-        // Each login has a new token, which must not be a new share.
-        let service = token.service_identities.first().filter(|_| token.login_node.is_some());
-        author.writer = login.clone().or_else(|| service.map(|it| it.service_name.clone()));
-        let node = || token.login_node.as_ref().map(|node| format!("the node {node}"));
-        let description = || Some(bounded(token.description.clone())).filter(|it| !it.is_empty());
-        author.actor.identity = login.or_else(node).or_else(description);
         author
+    }
+
+    /// Decodes the actor of a record. A name that 0.4.0 has stored for a token is a claim, unless its login is known.
+    pub(super) fn stored_actor(&self, encoded: &[u8]) -> Actor {
+        let mut actor: Actor = encoding::decode(encoded).unwrap_or_default();
+        if actor.separates_claims.is_some() {
+            return actor;
+        }
+
+        actor.claimed_user = actor.kubernetes_user.take();
+        if let Some(id) = &actor.accessor_id
+            && self.history.logins.get(id.as_str()).map(Key::as_str) != actor.identity.as_deref()
+        {
+            actor.token_description = actor.identity.take();
+        }
+        actor
     }
 }

@@ -2,12 +2,14 @@
 
 use lictor_peering::Edit;
 use lictor_types::acl::{AclKind, AclRow, Link};
+use lictor_types::history::difference::Fields;
 use lictor_types::history::kind;
+use lictor_types::issuer::Issuer;
 use lictor_types::namespace_wildcard::OWNER_META;
 use lictor_types::{Command, ConfigKind, SourceIntention, Timestamp, namespaced};
 use serde_json::{Value, json};
 
-use super::difference::Fields;
+use super::view::{self, Unreadable, View};
 use crate::extension::ExtendedChange;
 use crate::store::Store;
 
@@ -85,8 +87,22 @@ impl<'a> Subject<'a> {
         }
     }
 
+    /// Its stored values that need a [`View`].
+    pub(super) fn unreadable<'s>(&self, store: &'s Store) -> Vec<Unreadable<'s>> {
+        match *self {
+            Self::Acl(AclKind::AuthMethod, name) => Vec::from_iter(
+                store.auth_methods.get(name).map(|method| Unreadable::MethodConfig(&method.sealed_config)),
+            ),
+            Self::Ca => {
+                let active = store.authority().map(|authority| Unreadable::Chain(&authority.intermediate_pem));
+                active.into_iter().chain(store.issuer().into_iter().flat_map(unreadable_of_issuer)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// `None` if it does not exist.
-    pub(super) fn describe(&self, store: &Store) -> Option<Object> {
+    pub(super) fn describe(&self, store: &Store, views: &[View]) -> Option<Object> {
         match *self {
             Self::Intentions(destination, source) => intentions(store, destination, source),
             Self::Entry(kind, name) => {
@@ -96,7 +112,7 @@ impl<'a> Subject<'a> {
                 let namespace = namespace(store, &entry.name, entry.meta.get(OWNER_META));
                 Some(Object { namespace, ..Object::new(&entry.name, &fields) })
             }
-            Self::Acl(kind, id) => acl(store, kind, id),
+            Self::Acl(kind, id) => acl(store, kind, id, views),
             Self::JoinToken(lookup) => {
                 // One is deleted by letting it expire.
                 let token = store.tokens.join_token(lookup).filter(|it| it.expiration_time != Timestamp::default())?;
@@ -104,7 +120,7 @@ impl<'a> Subject<'a> {
                 let fields = json!({ "Services": token.services, "Node": token.node, "Reusable": token.reusable, "ExpirationTime": expiry });
                 Some(Object::new(&token.id(), &fields))
             }
-            Self::Ca => ca(store),
+            Self::Ca => ca(store, views),
             Self::Peering(name) => peering(store, name),
         }
     }
@@ -144,7 +160,7 @@ fn intentions(store: &Store, destination: &str, source: Option<&str>) -> Option<
     })
 }
 
-fn acl(store: &Store, kind: AclKind, id: &str) -> Option<Object> {
+fn acl(store: &Store, kind: AclKind, id: &str, views: &[View]) -> Option<Object> {
     let policies =
         |links: &[Link]| Vec::from_iter(links.iter().filter_map(|it| Some(store.policy(&it.id)?.name.clone())));
     Some(match kind {
@@ -177,14 +193,19 @@ fn acl(store: &Store, kind: AclKind, id: &str) -> Option<Object> {
             let mut fields = json!(**method);
             fields["Config"] = Value::Null;
             let mut object = Object::new(id, &fields);
-            object.fields.add_secret("Config", &method.sealed_config);
+            view::add(&mut object.fields, "Config", &method.sealed_config, views);
             object
         }
         AclKind::BindingRule => Object::new(id, &json!(**store.binding_rules.get(id)?)),
     })
 }
 
-fn ca(store: &Store) -> Option<Object> {
+pub(super) fn unreadable_of_issuer(issuer: &Issuer) -> impl Iterator<Item = Unreadable<'_>> {
+    let chain = issuer.request.as_ref().and_then(|request| request.chain_pem.as_deref());
+    chain.map(Unreadable::Chain).into_iter().chain([Unreadable::VaultConfig(&issuer.sealed_vault)])
+}
+
+fn ca(store: &Store, views: &[View]) -> Option<Object> {
     let authority = store.authority()?;
     let mut fields = json!({ "ActiveRootID": authority.root.id, "SigningKeyID": authority.root.signing_key_id });
     if let Some(settings) = &authority.settings {
@@ -198,15 +219,18 @@ fn ca(store: &Store) -> Option<Object> {
         });
     }
     let mut object = Object::new("mesh", &fields);
-    object.fields.add_secret("Intermediate", authority.intermediate_pem.as_bytes());
+    view::add(&mut object.fields, "Intermediate", authority.intermediate_pem.as_bytes(), views);
     if let Some(root) = authority.settings.as_ref().and_then(|it| it.root.as_ref()) {
         object.fields.add_secret("Config.RootCert", root.certificate.as_bytes());
     }
     if let Some(issuer) = store.issuer() {
         let provider = if issuer.sealed_vault.is_empty() { "external" } else { "vault" };
         object.fields.add("Issuer", &json!({ "Provider": provider, "Name": issuer.name }));
-        object.fields.add_secret("Issuer.Config", &issuer.sealed_vault);
-        object.fields.add_secret("Issuer.Request", issuer.request.as_ref().map_or(&[][..], |it| it.csr_pem.as_bytes()));
+        view::add(&mut object.fields, "Issuer.Config", &issuer.sealed_vault, views);
+        if let Some(request) = &issuer.request {
+            object.fields.add_secret("Issuer.Request", request.csr_pem.as_bytes());
+            view::add(&mut object.fields, "Issuer.Chain", request.chain_pem.as_deref().unwrap_or("").as_bytes(), views);
+        }
     }
     Some(object)
 }

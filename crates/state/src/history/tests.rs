@@ -140,3 +140,17 @@ fn snapshot_has_the_history_a_restore_erases_none_and_the_hash_ignores_it() {
         assert_eq!(Vec::from_iter(driver.of("ann").iter().map(|it| it.action.as_str())), expected);
     }
 }
+
+#[test]
+fn names_that_0_4_0_stored_for_a_token_are_claims() {
+    let mut store = Store::new();
+    store.history.logins.insert("of-login".into(), "ann via sso".into());
+
+    for (accessor, field) in [("of-login", "Identity"), ("other", "TokenDescription")] {
+        let stored = json!({"AccessorID": accessor, "Identity": "ann via sso", "KubernetesUser": "bob"});
+        let stored = encoding::encode(&serde_json::from_value::<Actor>(stored).unwrap());
+
+        let expected = json!({"AccessorID": accessor, field: "ann via sso", "ClaimedUser": "bob"});
+        assert_eq!(json!(store.stored_actor(&stored)), expected);
+    }
+}

@@ -84,7 +84,7 @@ impl Cluster {
         let (names, replicas) = (Names::new(&datacenter), i32::try_from(servers.len()).unwrap_or(i32::MAX));
         let (reconciles, warnings) =
             (Reconciles::of_datacenter("address table", BACKOFF, &names), watch::Sender::default());
-        let credentials = Credentials { ca_pem: String::new(), token: String::new() };
+        let credentials = Credentials::default();
         let servers = Servers::new(Arc::new(Listed(servers)), names, credentials, replicas, REQUESTS);
         let Self { caches, ranges } = self;
         let publisher = Publisher {

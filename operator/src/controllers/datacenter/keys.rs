@@ -71,7 +71,12 @@ pub(super) fn credentials(observed: &ObservedKeys) -> Option<Credentials> {
     let loaded = observed.server_tls.as_ref().and_then(|secret| string(&secret.data, "ca.crt"));
     ca_pem.extend(loaded.filter(|loaded| !ca_pem.contains(loaded)));
     let token = observed.bootstrap_token.as_ref().and_then(|secret| string(&secret.data, "token"));
-    (!ca_pem.is_empty()).then(|| Credentials { ca_pem, token: token.unwrap_or_else(|| ANONYMOUS_SECRET.to_owned()) })
+    if ca_pem.is_empty() {
+        return None;
+    }
+
+    let is_management = token.is_some();
+    Some(Credentials { ca_pem, token: token.unwrap_or_else(|| ANONYMOUS_SECRET.to_owned()), is_management })
 }
 
 /// The trimmed UTF-8 value of `key`, if it is not empty.

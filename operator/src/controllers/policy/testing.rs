@@ -186,8 +186,7 @@ impl Cluster {
     /// Runs one pass for `dc1`.
     pub(crate) async fn pass(&self, job: &mut dyn Job, snapshot: &Snapshot) -> Result<Progress, ReconcileError> {
         let datacenter = &snapshot.datacenters[0];
-        let (connector, credentials) =
-            (FakeServers::connector(self.servers.clone()), Credentials { ca_pem: String::new(), token: String::new() });
+        let (connector, credentials) = (FakeServers::connector(self.servers.clone()), Credentials::default());
         let servers = Servers::new(connector, Names::new(datacenter), credentials, 1, RequestPolicy::DEFAULT);
         job.run(&Pass { snapshot, datacenter, servers: &servers, reporter: &self.reporter }).await
     }

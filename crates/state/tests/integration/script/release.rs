@@ -31,6 +31,7 @@ const FOLDERS: [Folder; 6] = [
     ("peering", super::peering::write),
     ("issuer", super::issuer::write),
     ("history", super::history::write),
+    ("history-details", super::history::write_details),
 ];
 
 /// An upper bound on command and section numbers.

@@ -71,7 +71,7 @@ async fn large_table_is_marked_for_reading_on_demand_and_only_changes_are_writte
     caches.services.seed("apps", "web", Some(web_service(&json!({}))));
     let names = crate::k8s::names::Names::new(&datacenter);
     let (reconciles, warnings) = (Reconciles::of_datacenter("publisher", BACKOFF, &names), watch::Sender::default());
-    let credentials = Credentials { ca_pem: String::new(), token: String::new() };
+    let credentials = Credentials::default();
     let servers = Servers::new(FakeServers::connector(kv.clone()), names, credentials, 1, REQUESTS);
     let (caches, datacenter, ranges) = (&caches, &datacenter, &ranges());
     let publisher =
@@ -129,7 +129,7 @@ async fn routed_service_is_marked_and_a_new_leader_retains_the_mark_until_it_kno
     let (kv, datacenter, ranges) = (Arc::new(Kv::default()), &datacenter(&FakeApi::default(), "dc1"), &ranges());
     let names = crate::k8s::names::Names::new(datacenter);
     let (reconciles, warnings) = (&Reconciles::of_datacenter("publisher", BACKOFF, &names), &watch::Sender::default());
-    let credentials = Credentials { ca_pem: String::new(), token: String::new() };
+    let credentials = Credentials::default();
     let servers = Servers::new(FakeServers::connector(kv.clone()), names, credentials, 1, REQUESTS);
     let web = BTreeSet::from([("apps".to_owned(), "web".to_owned())]);
     for (routed, is_marked) in [(Some(web), true), (None, true), (Some(BTreeSet::new()), false)] {
