@@ -146,6 +146,12 @@ async fn report_of_a_kubernetes_object_is_recorded_once_and_needs_operator_write
 
     let printed = server.run(ROOT, "lictor changes -kind kubernetes");
     assert!(printed.lines().count() == 1 && printed.contains("HTTPRoute/web in shop  by token"), "{printed}");
+
+    // A report may have waited since before the log began.
+    server.logged(&["HTTPRoute/web"]).await;
+    let late = json!({"RequestedAt": now - 600_000, "Name": "HTTPRoute/late", "Action": "delete"});
+    server.root.ok("PUT /v1/changes", late).await;
+    server.logged(&["HTTPRoute/late"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

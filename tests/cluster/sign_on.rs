@@ -131,6 +131,7 @@ async fn withheld_or_unreadable_claim_denies() {
 
     for (habits, cause) in [
         (claims(overage.clone()), "withheld the claim \"groups\""),
+        (claims(merged(json!({"groups": []}), &overage)), "withheld the claim \"groups\""),
         (claims(json!({"hasgroups": true})), "withheld the claim \"groups\""),
         (Habits { userinfo: overage.clone(), ..Habits::default() }, "withheld the claim \"groups\""),
         (claims(json!({"groups": [{"name": "contractors"}]})), "is not a list of strings"),
@@ -142,6 +143,11 @@ async fn withheld_or_unreadable_claim_denies() {
 
     mesh.log_in(Habits::default()).await.expect("a user without groups");
     mesh.log_in(Habits { userinfo: json!({"groups": ["ops"]}), ..claims(overage) }).await.expect("userinfo has them");
+
+    mesh.configure(&json!({"ListClaimMappings": {"/realm/roles": "groups"}}), NO_CONTRACTOR).await.expect("a method");
+    for realm in [json!("{\"roles\": [\"contractors\"]}"), json!([{"roles": ["contractors"]}])] {
+        assert_fails(mesh.log_in(claims(json!({"realm": realm}))).await, "is not a list of strings");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,8 +155,11 @@ async fn selector_does_not_match_what_is_absent_or_unmapped() {
     let mesh = Mesh::start("127.0.0.1", &[]).await;
     let email = json!({"ClaimMappings": {"email": "email"}});
 
-    mesh.configure(&email, "value.email matches `@example.com$`").await.expect("a method");
-    assert_fails(mesh.log_in(Habits::default()).await, "no binding rule");
+    for selector in ["value.email matches `@example.com$`", "email in value", "value is not empty"] {
+        mesh.configure(&email, selector).await.expect("a method");
+        assert_fails(mesh.log_in(Habits::default()).await, "no binding rule");
+        mesh.log_in(claims(json!({"email": "ann@example.com"}))).await.expect(selector);
+    }
 
     assert_fails(mesh.configure(&email, NO_CONTRACTOR).await, "maps nothing to list.groups");
 
@@ -171,6 +180,7 @@ async fn key_applies_in_any_case_or_is_rejected() {
     assert_fails(mesh.send("PUT /v1/acl/auth-method", jwt).await, "\"BoundClaims\" is unknown");
 
     mesh.configure(&json!({"oidcacrvalues": ["mfa"]}), "").await.expect("a method");
+    assert_eq!(mesh.root.get("/v1/acl/auth-method/sso").await["Config"]["OIDCACRValues"][0], "mfa");
     assert_fails(mesh.log_in(Habits::default()).await, "claim acr");
     mesh.log_in(claims(json!({"acr": "mfa"}))).await.expect("a login with MFA");
 }

@@ -1,10 +1,10 @@
 //! Compares the check of an issuer's chain with `openssl verify`, on generated chains.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use lictor_identity::{MeshCa, SigningRequest, SpiffeId, TrustDomain, bundle};
-use lictor_runtime::{Rng, SeededRng, SystemRng, shuffle};
+use lictor_runtime::{Clock, Rng, SeededRng, SystemClock, SystemRng, shuffle};
 use lictor_tests::company::Company;
 use lictor_tests::sized;
 
@@ -191,7 +191,7 @@ fn install(company: &Company, ca: &MeshCa, key: &str) -> Result<(Vec<String>, St
         }
     }
 
-    let now = SystemTime::now();
+    let now = SystemClock.now();
     let (next, warnings) = ca.with_issued(&chain, key, DAY, now, &SystemRng).map_err(|error| error.to_string())?;
     let id = SpiffeId::service(next.trust_domain(), "dc1", "web").expect("an identity");
     let request = SigningRequest::create(&id).expect("a request");
@@ -230,8 +230,8 @@ fn compare(company: &Company, ca: &MeshCa, key: &str, seed: u64) -> Result<&'sta
 #[test]
 fn check_agrees_with_openssl() {
     let domain: TrustDomain = DOMAIN.parse().expect("a trust domain");
-    let ca = MeshCa::create(domain, "dc1", SystemTime::now(), &SystemRng).expect("a CA");
-    let request = ca.issuer_request(Some(256), SystemTime::now(), &SystemRng).expect("a request");
+    let ca = MeshCa::create(domain, "dc1", SystemClock.now(), &SystemRng).expect("a CA");
+    let request = ca.issuer_request(Some(256), SystemClock.now(), &SystemRng).expect("a request");
     let company = Company::new("");
     prepare(&company, &request);
 

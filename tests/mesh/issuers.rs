@@ -146,6 +146,8 @@ async fn chain_is_read_as_a_path_in_the_forms_of_real_pkis() {
     assert!(company.shell(host, install_first).expect_err("no renewal").contains("it is the active certificate"));
     let shorter = format!("lictor connect ca csr | {} | lictor connect ca install root.crt - 2>&1", sign("root", 90));
     assert!(company.shell(host, &shorter).expect("a renewal").contains("lasts no longer"));
+    let longer = company.shell(host, &format!("{install_first} 2>&1")).unwrap_or_else(|error| error);
+    assert!(longer.contains("older than"), "{longer}");
     company.sign(host, "-days 400").expect("a renewal");
     assert!(company.shell(host, install_first).expect_err("the earlier one").contains("older than the active"));
 }

@@ -83,7 +83,7 @@ async fn renewal_creates_nothing() {
 
     site.run("vault secrets move pki moved").expect("a move");
     assert_fails(site.run("lictor connect ca renew"), "restore the engine");
-    assert_fails(site.configure(&json!({"TLSSkipVerify": true})), "restore the engine");
+    assert_fails(site.configure(&json!({"Address": site.address().replace(":8200", ":08200")})), "restore the engine");
 
     assert!(!site.run("vault secrets list").expect("a list").contains("pki/"));
     assert_eq!(site.api.get(ROOTS).await, roots);
@@ -121,6 +121,10 @@ async fn capped_lifetime_and_rejected_chain_are_reported_and_not_requested_again
     for report in [printed, status, site.agent.log()] {
         assert!(report.contains("768h") && report.contains("max_lease_ttl of the engine pki"), "{report}");
     }
+
+    let certificates = site.run("vault list pki/certs").expect("a list");
+    site.configure(&json!({})).expect("the same configuration");
+    assert_eq!(site.run("vault list pki/certs"), Ok(certificates));
 
     site.run("vault secrets tune -max-lease-ttl=1h -default-lease-ttl=1h pki").expect("a shorter limit");
     assert_fails(site.run("lictor connect ca renew"), "LeafCertTTL");

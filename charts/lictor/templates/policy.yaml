@@ -104,7 +104,7 @@ webhooks:
         resources: [consuldatacenters]
       - apiGroups: [""]
         apiVersions: [v1]
-        operations: [UPDATE]
+        operations: [CREATE, UPDATE]
         resources: [namespaces]
       - apiGroups: [apps]
         apiVersions: [v1]

@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use k8s_openapi::api::events::v1::Event;
 use kube::api::{DynamicObject, ListParams};
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use lictor_crds::v1alpha1::ConsulDatacenter;
-use lictor_runtime::Backoff;
+use lictor_runtime::{Backoff, Clock, SystemClock};
 use lictor_types::Timestamp;
 use lictor_types::history::{self, Difference};
 use serde_json::json;
@@ -32,7 +32,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(30) };
 /// The API server's timeout of a write.
 const WRITE_LIMIT_MILLIS: u64 = 34_000;
-const UNCONFIRMED: &str = "(requested, but not confirmed: the object has changed again since)";
+const UNCONFIRMED: &str = "(requested, but not confirmed: the operator could not see its result)";
 
 /// What has become of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,15 +178,15 @@ impl Reporter {
         let named = ListParams::default().fields(&format!("metadata.name={}", object.name.as_deref().unwrap_or("")));
         let listed = match objects.list(&named).await {
             Ok(listed) => listed.items,
-            // The chart excludes its namespace from gateways, so it has no effect.
-            Err(kube::Error::Api(status)) if status.code == 403 => return Ok(Some(Fate::Rejected)),
+            // The chart may exclude its namespace from gateways.
+            Err(kube::Error::Api(status)) if status.code == 403 => return Ok(Some(Fate::Unknown)),
             Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
             Err(error) => return Err(error),
         };
 
         let stored = listed.iter().find(|stored| stored.metadata.uid == object.uid);
         let current = change_requests::digest(&self.authors, &resource.kind, stored);
-        Ok(fate(request, later, current.as_ref(), Timestamp::from(SystemTime::now()).0))
+        Ok(fate(request, later, current.as_ref(), Timestamp::from(SystemClock.now()).0))
     }
 
     /// A ConsulDatacenter itself, or the one that has the namespace, or else all.

@@ -1,7 +1,5 @@
 //! The webhook that stores who changes a resource that decides who may call what. It rejects nothing.
 
-use std::time::SystemTime;
-
 use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -11,6 +9,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
+use lictor_runtime::{Clock, SystemClock};
 use lictor_types::Timestamp;
 use tokio::time::Instant;
 
@@ -54,7 +53,7 @@ async fn request_report(authors: &Authors, resource: &str, versions: [Option<&Dy
         return;
     }
 
-    let now = Timestamp::from(SystemTime::now());
+    let now = Timestamp::from(SystemClock.now());
     if let Some(request) = ChangeRequest::new(authors, resource, versions, user, now.0) {
         request.store(authors).await;
     }

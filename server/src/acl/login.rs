@@ -24,7 +24,7 @@ const VERIFY_LIMIT: Duration = Duration::from_secs(10);
 const META_BYTES_MAX: usize = 4096;
 
 /// The verified attributes of an external identity.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Outsider {
     /// For the history of changes.
     pub(super) name: String,
@@ -36,6 +36,8 @@ pub(super) struct Outsider {
     pub(super) account: BTreeMap<String, String>,
     /// `value.…`, of a JWT.
     pub(super) values: BTreeMap<String, String>,
+    /// The mapped keys that `values` lacks.
+    pub(super) absent_values: Vec<String>,
     /// `list.…`, of a JWT.
     pub(super) lists: BTreeMap<String, Vec<String>>,
 }
@@ -56,11 +58,23 @@ impl Outsider {
         let (of, key) = name.split_once('.')?;
         let found = match of {
             "serviceaccount" => self.account.get(key),
-            // An absent claim is empty, which must not become part of a name.
-            "value" => self.values.get(key).filter(|value| !value.is_empty()),
+            "value" => self.values.get(key),
             _ => None,
         };
         found.map(String::as_str)
+    }
+
+    /// Whether a binding rule of `method` with the selector `text` applies.
+    fn is_selected(&self, method: &AuthMethod, text: &str) -> Result<bool, ApiError> {
+        let Some(filter) = selector(&method.kind, text)? else { return Ok(true) };
+        if !filter.matches(self) {
+            return Ok(false);
+        }
+
+        // In a filter, a missing key matches every regular expression. So such a rule must also hold for an empty value.
+        let mut filled = self.clone();
+        filled.values.extend(self.absent_values.iter().map(|key| (key.clone(), String::new())));
+        Ok(!lictor_filter::may_be_slow(text) || filter.matches(&filled))
     }
 
     fn author(&self, method: &AuthMethod) -> Author {
@@ -103,6 +117,16 @@ pub(super) fn check_method(method: &mut AuthMethod) -> Result<(), ApiError> {
     let ignored = method_config::ignored_keys(&method.kind, &method.config);
     if !ignored.is_empty() && [kubernetes::KIND, jwt::KIND, oidc::KIND].contains(&&*method.kind) {
         return Err(invalid(format!("Config: {}: correct or remove it", ignored.join("; "))));
+    }
+
+    // A leader of 0.4.0 ignores any other spelling.
+    for (key, value) in method.config.to_map() {
+        if let Some(known) = method_config::spelling(&key).filter(|known| *known != key) {
+            method.config.remove(&key);
+            if method.config.get(known).is_none_or(serde_json::Value::is_null) {
+                method.config.set(known, value);
+            }
+        }
     }
 
     match &*method.kind {
@@ -273,10 +297,10 @@ impl ServerDatacenter {
                 tracing::warn!(rule = rule.id, problem, "a binding rule matches no user");
                 continue;
             }
-            if selector(&method.kind, &rule.selector)?.is_some_and(|selector_filter| !selector_filter.matches(outsider))
-            {
+            if !outsider.is_selected(method, &rule.selector)? {
                 continue;
             }
+
             let render = |text: &str| {
                 rendered(text, |name| outsider.variable(name))
                     .map_err(|error| ApiError::failed(format!("the binding rule {}: {error}", rule.id)))

@@ -16,7 +16,7 @@ pub(crate) const FILE: &str = "audit-log-position";
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Position {
-    /// When the log was first configured, in milliseconds. Earlier changes are left out.
+    /// When the log was first configured, in milliseconds. Earlier changes are left out. 0 once a change is written.
     since: u64,
     /// The indexes up to which changes are written.
     policy: Index,
@@ -49,14 +49,16 @@ impl Position {
         let mut lines = Vec::new();
         read_page(store, "mesh-policy", self.since, &mut self.policy, &mut lines);
 
-        for _ in 0..kv_pages {
-            if !read_page(store, kind::KV, self.since, &mut self.kv, &mut lines) {
-                return lines;
-            }
+        let has_more = (0..kv_pages).all(|_| read_page(store, kind::KV, self.since, &mut self.kv, &mut lines));
+        if has_more {
+            lines.push(json!({ "Type": "dropped", "Of": kind::KV, "After": self.kv, "Until": store.index() }));
+            self.kv = store.index();
         }
 
-        lines.push(json!({ "Type": "dropped", "Of": kind::KV, "After": self.kv, "Until": store.index() }));
-        self.kv = store.index();
+        // Every later index is a later record, although its time may be earlier.
+        if !lines.is_empty() {
+            self.since = 0;
+        }
         lines
     }
 }

@@ -1,7 +1,7 @@
 //! An OpenID provider that imitates the habits of real ones.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
@@ -71,7 +71,7 @@ fn respond(habits: &Habits, key: &EncodingKey, request: &Request) -> (String, St
             return ("401 No".into(), json!({"error": "invalid_client"}).to_string());
         }
         "/token" => {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a time").as_secs();
+            let now = UNIX_EPOCH.elapsed().expect("a time").as_secs();
             let nonce = super::parameter(&request.body, "code");
             let claims =
                 json!({"iss": issuer, "aud": CLIENT_ID, "sub": "u-1", "iat": now, "exp": now + 300, "nonce": nonce});

@@ -67,7 +67,9 @@ pub(crate) fn cert_manager_signs(fixture: &Fixture) -> Outcome {
 /// A person approves the request after ten minutes, and denies the next one.
 pub(crate) fn cert_manager_waits_for_approval(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
-    let controllers = start(fixture, &format!("{} -without-approver", super::build(".", "cert-manager")?))?;
+    let binary = super::build(".", "cert-manager")?;
+    let limit = seconds(APPROVAL_SECONDS + 300);
+    let _controllers = harness.start(CONTROL_PLANE_NODE, limit, &[&binary, "-without-approver"])?;
     let request = format!("certificaterequest/{DATACENTER}-mesh-ca");
     let uid = || harness.kubectl(&["get", "-n", SYSTEM, &request, "-ojsonpath={.metadata.uid}"]);
     let decide = |decision: &str, message: &str| {
@@ -99,8 +101,7 @@ pub(crate) fn cert_manager_waits_for_approval(fixture: &Fixture) -> Outcome {
         || if uid()? == first { Err(first.clone()) } else { Ok(()) },
     )?;
     decide("Denied", "ticket 4711 is missing")?;
-    has_message(fixture, "Denied=True (Reviewed): ticket 4711 is missing")?;
-    controllers.stop(harness).map(drop)
+    has_message(fixture, "Denied=True (Reviewed): ticket 4711 is missing")
 }
 
 pub(crate) fn vault_signs_after_a_kubernetes_login(fixture: &Fixture) -> Outcome {

@@ -18,6 +18,8 @@ use crate::csr::SigningRequest;
 use crate::pki::{self, SigningPair};
 
 const WHAT: &str = "mesh CA";
+/// Vault backdates by 1 or 30 seconds, so a new certificate may begin a little before its predecessor.
+const BACKDATING_MAX: Duration = Duration::from_secs(30);
 
 impl MeshCa {
     /// Whether an outside issuer has signed it.
@@ -82,22 +84,31 @@ impl MeshCa {
 
     /// A renewal retains the key, so an earlier certificate fits its request too. Warns of a new one that expires sooner.
     fn check_is_newer(&self, chain: &IssuerChain) -> Result<Option<String>, Box<dyn Error>> {
-        let active_until = self.own_root()?.not_after;
-        if !self.is_issued() || chain.not_after > active_until {
+        if !self.is_issued() {
             return Ok(None);
         }
 
+        let active_until = self.own_root()?.not_after;
+        let lasts_longer = chain.not_after > active_until;
         let active = pki::certificate_from_pem(WHAT, self.intermediate_pem())?;
         let active = pki::parse_certificate(WHAT, &active)?;
         let offered = pki::certificate_from_pem(WHAT, &chain.pem)?;
         let offered = pki::parse_certificate(WHAT, &offered)?;
-        if offered.as_raw() == active.as_raw() {
+        // With a reissued root, the same certificate may last longer.
+        if offered.as_raw() == active.as_raw() && !lasts_longer {
             return Err("it is the active certificate: have the issuer sign the open request".into());
         }
 
         let is_renewal = offered.issuer() == active.issuer() && offered.public_key() == active.public_key();
-        if is_renewal && offered.validity().not_before < active.validity().not_before {
+        let older_by = pki::validity_of(&active).0.duration_since(pki::validity_of(&offered).0).unwrap_or_default();
+        if is_renewal && !older_by.is_zero() {
+            if lasts_longer && older_by <= BACKDATING_MAX {
+                return Ok(Some("the certificate is slightly older than the one that it replaces".into()));
+            }
             return Err("it is older than the active certificate: have the issuer sign the open request".into());
+        }
+        if lasts_longer {
+            return Ok(None);
         }
 
         let expiry = OffsetDateTime::from(active_until);

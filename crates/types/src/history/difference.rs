@@ -14,7 +14,7 @@ const IGNORED: [&str; 3] = ["CreateIndex", "ModifyIndex", "Precedence"];
 /// A longer value or line is compared in pieces.
 const LINE_BYTES_MAX: usize = 256;
 /// The most pieces before a change that are searched for the beginning of its block.
-const CONTEXT_MAX: usize = 3;
+const CONTEXT_MAX: usize = 500;
 const VALUE_BYTES_MAX: usize = 32 * 1024;
 /// Of all differences of one change.
 const BYTES_MAX: usize = 64 * 1024;
@@ -62,7 +62,7 @@ impl Fields {
                 return;
             }
             Value::Null => return,
-            Value::String(string) if string.is_empty() => return,
+            Value::String(string) if string.is_empty() && !secrets::is_set_header(path) => return,
             Value::Bool(_) => Field { value: value.to_string(), is_secret: false },
             _ => Field {
                 value: value.as_str().map_or_else(|| value.to_string(), str::to_owned),
@@ -80,7 +80,9 @@ impl Fields {
         let is_name = |key: &str| key.eq_ignore_ascii_case("name") || key.eq_ignore_ascii_case("key");
         let name = fields.iter().find(|(key, _)| is_name(key)).and_then(|(_, name)| name.as_str());
 
-        for (key, field) in fields.iter().filter(|(key, _)| !IGNORED.contains(&key.as_str())) {
+        // Users choose the keys of these maps.
+        let has_own_keys = is_header || path.ends_with("Meta");
+        for (key, field) in fields.iter().filter(|(key, _)| has_own_keys || !IGNORED.contains(&key.as_str())) {
             let is_credential = is_header && !is_name(key) && secrets::is_credential(name.unwrap_or(key));
             let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
             self.flatten(&path, field, is_secret || is_credential);
@@ -154,14 +156,20 @@ fn pieces(value: &str) -> Vec<&str> {
     pieces
 }
 
-/// The changed pieces, from the beginning of their block if that is near, and with one piece after them.
+/// The changed pieces, with one piece on each side and the beginning of their block.
 fn in_context(pieces: &[&str], changed: Range<u32>) -> String {
     let (start, end) = (changed.start as usize, changed.end as usize);
-    let mut before = (start.saturating_sub(CONTEXT_MAX)..start).rev();
-    let boundary = before.find(|at| pieces[*at].contains(['{', '}']));
-    let from = boundary.filter(|at| pieces[*at].contains('{')).unwrap_or(start.saturating_sub(1));
+    let from = start.saturating_sub(1);
+    let shown = pieces[from..pieces.len().min(end + 1)].concat();
+    let shown = shown.trim_end_matches('\n');
 
-    pieces[from..pieces.len().min(end + 1)].concat().trim_end_matches('\n').to_owned()
+    let is_boundary = |piece: &str| piece.contains(['{', '}']) && !piece.trim_start().starts_with(['#', '/']);
+    let boundary = (start.saturating_sub(CONTEXT_MAX)..start).rev().find(|at| is_boundary(pieces[*at]));
+    match boundary.filter(|at| *at < from && !pieces[*at].contains('}')) {
+        Some(at) if at + 1 == from => format!("{}{shown}", pieces[at]),
+        Some(at) => format!("{}...\n{shown}", pieces[at]),
+        None => shown.to_owned(),
+    }
 }
 
 fn shortened(value: &str) -> String {
@@ -195,6 +203,24 @@ mod tests {
     }
 
     #[test]
+    fn change_names_its_block_and_is_not_hidden_without_cause() {
+        let policy = |access: &str| format!("service \"db\" {{\n# a\n# b }}\n# c\nintentions = \"{access}\"\n}}");
+        let set = |headers: Value| json!({"RequestHeaders": {"Set": headers}});
+        let author = |value: &str| json!({"Header": [{"Name": "x-author", "Exact": value}]});
+
+        for (old, new, expected) in [
+            (json!({"Rules": policy("read")}), json!({"Rules": policy("write")}), "db"),
+            (set(json!({"a": "b"})), set(json!({"a": "b", "x-user": ""})), "x-user"),
+            (set(json!({"a": "b"})), set(json!({"a": "b", "Precedence": "c"})), "Precedence"),
+            (author("ann"), author("bob"), "bob"),
+        ] {
+            let shown = json!(differences(&old, &new)).to_string();
+
+            assert!(shown.contains(expected), "{expected}: {shown}");
+        }
+    }
+
+    #[test]
     fn private_key_hides_only_itself() {
         let key = format!("-----BEGIN EC PRIVATE KEY-----\n{}\nhunter2=\n-----END EC PRIVATE KEY-----", "K".repeat(64));
         let open = "# -----BEGIN PRIVATE KEY-----\nacl = \"write\"\n# -----END PRIVATE KEY-----".to_owned();
@@ -217,8 +243,9 @@ mod tests {
                 "Destination": {"RequestHeaders": {"Set": {name: "hunter2", "x-any": "hunter2"}, "Remove": ["shown"]}},
                 "Match": {"Header": [{"Name": name, "Exact": "hunter2"}, {"Name": "canary", "Exact": "shown"}]},
                 "filters": [{"requestHeaderModifier": {"add": [{"name": "shown", "value": "hunter2"}]}}],
-                "Meta": {name: "hunter2"},
-                "URI": format!("https://ann:hunter2@shown/keys?{name}=hunter2&version=shown"),
+                "Meta": {name: "hunter2", "jwt": "hunter2", "api_keys": ["hunter2"]},
+                "Script": format!("provider=aws {name}=hunter2 add('Bearer hunter2')"),
+                "URI": format!("https://ann:hunter2&x@shown/keys?{name}=hunter2&version=shown"),
             });
 
             let shown = json!(differences(&json!({}), &object)).to_string();

@@ -5,14 +5,16 @@ pub(super) const HIDDEN: &str = "(hidden)";
 /// A field with one of these in its path may hold a secret. Envoy's escape hatches end in `_json`.
 const IN_PATH: [&str; 8] = ["privatekey", "secret", "password", "-token", "_token", "cookie", "local.jwks", "_json"];
 /// The words of a credential's name.
-const WORDS: [&str; 12] = [
+const WORDS: [&str; 14] = [
     "auth",
     "authorization",
     "bearer",
     "cookie",
     "credential",
     "credentials",
+    "jwt",
     "key",
+    "keys",
     "passwd",
     "password",
     "secret",
@@ -20,13 +22,13 @@ const WORDS: [&str; 12] = [
     "token",
 ];
 /// Further words in the names of headers and query parameters.
-const HEADER_WORDS: [&str; 3] = ["jwt", "session", "sig"];
+const HEADER_WORDS: [&str; 2] = ["session", "sig"];
 /// A line of PEM has 64 characters. Names are shorter.
 const KEY_LINE_MIN: usize = 40;
 
 /// Whether a header, gRPC metadata or a query parameter is named like a credential, in any spelling.
 pub(super) fn is_credential(name: &str) -> bool {
-    let name = letters(name);
+    let name = letters(name).replace("authoriz", "auth").replace("author", "");
     WORDS.into_iter().chain(HEADER_WORDS).any(|word| name.contains(word))
 }
 
@@ -38,12 +40,13 @@ pub(super) fn is_secret(path: &str) -> bool {
 
     // A field `Key` is the name beside a value.
     let name = letters(path.rsplit('.').next().unwrap_or_default());
-    let is_named_so = name != "key" && WORDS.iter().any(|word| name.ends_with(word));
+    let is_named_so = name != "key" && !name.ends_with("pubkeys") && WORDS.iter().any(|word| name.ends_with(word));
     is_named_so || is_set_header(&path) || IN_PATH.iter().any(|word| path.contains(word))
 }
 
 /// A header that a route sets may have any name, and is often a backend's credential.
-fn is_set_header(path: &str) -> bool {
+pub(super) fn is_set_header(path: &str) -> bool {
+    let path = path.to_ascii_lowercase();
     let Some((_, below)) = path.split_once("header") else { return false };
     let mut fields = below.split('.').map(|field| field.split('[').next().unwrap_or_default());
     let is_name = path.ends_with("].name") || path.ends_with("].key");
@@ -54,12 +57,12 @@ fn letters(name: &str) -> String {
     name.chars().filter(char::is_ascii_alphabetic).map(|letter| letter.to_ascii_lowercase()).collect()
 }
 
-/// Hides private keys and the credentials in URLs. The rest stays, or a comment could hide a policy's rules.
+/// Hides private keys and the credentials in URLs and lists of parameters. The rest stays, or a comment could hide a policy's rules.
 pub(super) fn redacted(value: &str) -> String {
     let is_separator = |character: char| character.is_whitespace() || ['"', '\\', '-'].contains(&character);
     let mut shown = String::new();
     let mut is_in_key = false;
-    for part in without_url_credentials(value).split_inclusive("PRIVATE KEY-----") {
+    for part in without_named_credentials(&without_url_users(value)).split_inclusive("PRIVATE KEY-----") {
         let (body, rest) = part.split_at(if is_in_key { part.find("-----END").unwrap_or(part.len()) } else { 0 });
 
         // The last line of a key may be short.
@@ -86,17 +89,30 @@ pub(super) fn redacted(value: &str) -> String {
     shown
 }
 
-fn without_url_credentials(value: &str) -> String {
-    let is_separator = |character: char| character.is_whitespace() || ['"', '?', '&', '/'].contains(&character);
+fn without_url_users(value: &str) -> String {
+    let mut shown = String::new();
+    for part in value.split_inclusive("://") {
+        let authority = part.split(|character: char| character.is_whitespace() || "\"/".contains(character)).next();
+        match authority.and_then(|authority| authority.rfind('@')).filter(|_| !shown.is_empty()) {
+            Some(at) => shown += &format!("{HIDDEN}{}", &part[at..]),
+            None => shown += part,
+        }
+    }
+
+    shown
+}
+
+/// Hides the value of `NAME=VALUE`, as in a query or in `retry_join`, and what follows `Bearer`.
+fn without_named_credentials(value: &str) -> String {
+    let is_separator = |character: char| character.is_whitespace() || "\"'\\?&".contains(character);
     let mut shown = String::new();
     for piece in value.split_inclusive(is_separator) {
         let content = piece.trim_end_matches(is_separator);
-        let user = content.rsplit_once('@').filter(|_| shown.ends_with("://"));
-        let parameter = content.split_once('=').filter(|(name, _)| shown.ends_with(['?', '&']) && is_credential(name));
-        match (user, parameter) {
-            (Some((_, host)), _) => shown += &format!("{HIDDEN}@{host}"),
-            (_, Some((name, _))) => shown += &format!("{name}={HIDDEN}"),
-            _ => shown += content,
+        let is_value = |value: &str| !value.is_empty() && !value.starts_with('=');
+        match content.split_once('=').filter(|(name, value)| is_value(value) && is_credential(name)) {
+            _ if shown.ends_with("Bearer ") && !content.is_empty() => shown += HIDDEN,
+            Some((name, _)) => shown += &format!("{name}={HIDDEN}"),
+            None => shown += content,
         }
         shown += &piece[content.len()..];
     }

@@ -31,13 +31,16 @@ pub(in crate::acl) fn outsider(config: &Config, sources: &[&Claims]) -> Outsider
         (Err(problem), _) | (_, Err(problem)) => outsider.unknown_claim = Some(problem),
     }
 
+    let keys = config.claim_mappings.values();
+    outsider.absent_values = keys.filter(|key| !outsider.values.contains_key(*key)).cloned().collect();
+
     outsider
 }
 
 /// Whether `claims` has every claim that is mapped.
 pub(in crate::acl) fn is_complete(config: &Config, claims: &Claims) -> bool {
     let mut names = config.claim_mappings.keys().chain(config.list_claim_mappings.keys());
-    names.all(|name| claim(claims, name).is_some())
+    names.all(|name| claim(claims, name).is_ok_and(|value| value.is_some()))
 }
 
 /// The user's address, if the provider has verified it. A user may choose any other, as well as `preferred_username`.
@@ -47,8 +50,8 @@ fn verified_address(claims: &Claims) -> Option<&str> {
     if is_true("email_verified") || is_true("xms_edov") { claims.get("email")?.as_str() } else { None }
 }
 
-/// The value of each mapping. An absent claim is empty, because a missing key would match every regular expression.
-fn mapped<T: Default>(
+/// The value of each mapping whose claim is present.
+fn mapped<T>(
     mappings: &BTreeMap<String, String>,
     sources: &[&Claims],
     expected: &str,
@@ -56,17 +59,20 @@ fn mapped<T: Default>(
 ) -> Result<BTreeMap<String, T>, String> {
     let mut mapped = BTreeMap::new();
     for (name, key) in mappings {
-        if let Some(value) = sources.iter().find_map(|claims| claim(claims, name)) {
-            let unreadable = || format!("the claim {name:?} is not {expected}: correct its mapping");
-            mapped.insert(key.clone(), read(value).ok_or_else(unreadable)?);
-        } else if sources.iter().any(|claims| is_withheld(claims, name)) {
+        let unreadable = || format!("the claim {name:?} is not {expected}: correct its mapping");
+        let value = sources.iter().find_map(|claims| claim(claims, name).transpose());
+        let value = value.transpose().map_err(|WrongType| unreadable())?;
+
+        let is_empty = value.is_none_or(|value| value.as_array().is_some_and(Vec::is_empty));
+        if is_empty && sources.iter().any(|claims| is_withheld(claims, name)) {
             return Err(format!(
                 "the provider has withheld the claim {name:?}, as Entra ID does above 200 groups: have it send only \
                  the groups that are assigned to the application, or map app roles"
             ));
-        } else {
-            // Two claims may map to one key.
-            mapped.entry(key.clone()).or_default();
+        }
+
+        if let Some(value) = value {
+            mapped.insert(key.clone(), read(value).ok_or_else(unreadable)?);
         }
     }
 
@@ -87,10 +93,23 @@ fn list(value: &Value) -> Option<Vec<String>> {
     }
 }
 
+/// A JSON pointer leads through a value that has no such part.
+struct WrongType;
+
 /// The claim with this name or JSON pointer, unless it is null.
-fn claim<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
+fn claim<'a>(claims: &'a Claims, name: &str) -> Result<Option<&'a Value>, WrongType> {
     let (name, pointer) = split(name);
-    claims.get(&name)?.pointer(pointer).filter(|value| !value.is_null())
+    let mut value = claims.get(&name);
+    for step in pointer.split('/').skip(1) {
+        value = match value {
+            None | Some(Value::Null) => return Ok(None),
+            Some(parent @ Value::Object(_)) => parent.pointer(&format!("/{step}")),
+            Some(Value::Array(items)) => items.get(step.parse::<usize>().map_err(|_| WrongType)?),
+            Some(_) => return Err(WrongType),
+        };
+    }
+
+    Ok(value.filter(|value| !value.is_null()))
 }
 
 /// The top-level claim that `name` refers to, and the JSON pointer within it.

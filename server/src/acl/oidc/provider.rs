@@ -160,7 +160,7 @@ impl<'a> Provider<'a> {
             let token = String::from_utf8_lossy(response.body());
             jwt::signed_claims(self.resolver, &self.datacenter.logins.keys, &self.jwt, &token).await?.0
         } else {
-            response::read(uri, &response).map_err(|rejection| rejection.report(&[access_token]))?
+            response::read(&uri, &response).map_err(|rejection| rejection.report(&[access_token]))?
         };
 
         if user.get("sub") != id_token.get("sub") {
@@ -232,7 +232,7 @@ impl<'a> Provider<'a> {
         }
 
         let (uri, response) = self.send(request, form(&fields)).await?;
-        Ok(response::read(uri, &response))
+        Ok(response::read(&uri, &response))
     }
 
     async fn send(&self, request: request::Builder, body: String) -> Result<(Uri, Response<Bytes>), ApiError> {

@@ -11,7 +11,7 @@ const EXPLANATION_CHARS_MAX: usize = 500;
 
 /// A response that is no success.
 pub(super) struct Rejection {
-    uri: Uri,
+    uri: String,
     status: StatusCode,
     /// The field `error`, such as `invalid_client`.
     code: String,
@@ -20,7 +20,7 @@ pub(super) struct Rejection {
 }
 
 /// The fields of a successful response.
-pub(super) fn read(uri: Uri, response: &Response<Bytes>) -> Result<Claims, Rejection> {
+pub(super) fn read(uri: &Uri, response: &Response<Bytes>) -> Result<Claims, Rejection> {
     let status = response.status();
     let is_form = header(response, "content-type").starts_with("application/x-www-form-urlencoded");
     let fields: Option<Claims> = if is_form {
@@ -43,7 +43,7 @@ pub(super) fn read(uri: Uri, response: &Response<Bytes>) -> Result<Claims, Rejec
 
     let headers = [header(response, "www-authenticate"), header(response, "location")];
     let explanation = [explanation.as_str(), headers[0], headers[1]].join(" ").trim().to_owned();
-    Err(Rejection { uri, status, code, explanation })
+    Err(Rejection { uri: uri.to_string(), status, code, explanation })
 }
 
 pub(super) fn header<'a>(response: &'a Response<Bytes>, name: &str) -> &'a str {

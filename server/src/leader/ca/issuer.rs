@@ -99,11 +99,11 @@ impl ServerDatacenter {
         let mut config = decode_vault(written.secret.as_bytes())?;
         let stored = self.vault_of(&issuer)?;
         // Clients write back what they have read. After any other change, the secrets could reach another server.
-        if stored.clone().is_some_and(|it| it.without_secrets() == config) {
+        config.token = config.token.trim().to_owned();
+        if stored.clone().is_some_and(|stored| stored == config || stored.without_secrets() == config) {
             return Ok(Some(issuer));
         }
 
-        config.token = config.token.trim().to_owned();
         let is_same_engine = stored.as_ref().is_some_and(|stored| engine_of(stored) == engine_of(&config));
         let purpose = if is_same_engine { Purpose::NewSettings } else { Purpose::NewEngine };
         let mut request = self.issuer_request(record, settings, false)?;
@@ -236,10 +236,10 @@ pub(super) fn logged(warnings: Vec<String>) -> Option<Vec<String>> {
     Some(warnings).filter(|warnings| !warnings.is_empty())
 }
 
-/// Where the engine is.
-fn engine_of(config: &VaultConfig) -> [&str; 3] {
+/// The address is no part of it: another node of the same Vault must not get a root where an engine has been moved.
+fn engine_of(config: &VaultConfig) -> [&str; 2] {
     let namespace = if config.root_namespace.is_empty() { &config.namespace } else { &config.root_namespace };
-    [&config.address, namespace, &config.root_path].map(|path| path.trim_matches('/'))
+    [namespace, &config.root_path].map(|path| path.trim_matches('/'))
 }
 
 /// Another agent has sent it, so it is validated again.

@@ -24,7 +24,7 @@ type Written = (Vec<ByteVec>, Store);
 type Folder = (&'static str, fn() -> Written);
 
 /// All golden folders.
-const FOLDERS: [Folder; 6] = [
+const FOLDERS: [Folder; 7] = [
     ("release-0.1.0", write),
     ("release-0.1.0-access", write_access),
     ("service-release", write_service_release),
