@@ -240,6 +240,7 @@ impl ServerDatacenter {
         let command = self.bounded(self.sealed(command)?);
         let has_patterns = matches!(command, Command::PreparedQuerySet(_) | Command::ConfigEntrySet(_));
         let authorize = |store: &Store| {
+            crate::peering::admit_write(store, &rules, &command)?;
             let mut authorized = self.authorizer.authorize_command(&rules, store, command)?;
             self.members.may_register(store, authorized.get())?;
             let rewrite = authorized.spare_reserved_keys(store);

@@ -27,19 +27,21 @@ mod throttle;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lictor_agent::listeners::{self, Listeners};
 use lictor_agent_core::Agent;
 use lictor_agent_core::listener_tls::OwnCertificate;
-use lictor_peering::{Edit, Peering, PeeringChange, PeeringStatus, StreamStatus, TrustBundle};
+use lictor_peering::{Edit, Peering, PeeringChange, PeeringStatus, StreamStatus, TrustBundle, names};
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
 use lictor_runtime::{Resolver, Tasks};
-use lictor_state::ExtendedChange;
 use lictor_state::access::{Authorized, LeaderTask, Rules};
+use lictor_state::{ExtendedChange, Store};
+use lictor_types::config_entry::ConfigEntry;
 use lictor_types::error::ErrorKind;
-use lictor_types::{Access, ApiError, Credential, Requirement, Resource};
+use lictor_types::{Access, ApiError, Command, ConfigKind, Credential, Requirement, Resource};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -69,6 +71,8 @@ pub(crate) struct Peerings {
 struct Network {
     /// `ports.grpc_tls`.
     port: Option<u16>,
+    /// Every address of that port.
+    listeners: Vec<SocketAddr>,
     resolver: Resolver,
     tasks: Tasks,
 }
@@ -94,7 +98,8 @@ pub(crate) async fn open_listeners(
     let host = Arc::new(listener::Listener::new(Arc::clone(datacenter)));
     let listeners = listeners::open_with(agent, Some(own), Some(host), tasks).await?;
     let port = listeners.grpc_tls.first().map(|address| address.port());
-    datacenter.peerings.network.get_or_init(|| Network { port, resolver, tasks: tasks.clone() });
+    let network = Network { port, listeners: listeners.grpc_tls.clone(), resolver, tasks: tasks.clone() };
+    datacenter.peerings.network.get_or_init(|| network);
     Ok(listeners)
 }
 
@@ -106,6 +111,33 @@ pub(crate) fn require_gateway(rules: &Rules) -> Result<(), ApiError> {
         Some(false) => Err(ApiError::permission_denied("the token lacks permission 'mesh_gateway:write'")),
         None => rules.require(&Requirement::write(Resource::Mesh, "")),
     }
+}
+
+/// Rejects a false mesh gateway, which would receive peers' calls and streams, and an export that reaches no peer.
+pub(crate) fn admit_write(store: &Store, rules: &Rules, command: &Command) -> Result<(), ApiError> {
+    match command {
+        // An agent removes any service of its node, also one whose token it no longer has.
+        Command::Deregister(old) if rules.require(&Requirement::write(Resource::Node, old.node.as_str())).is_ok() => {
+            Ok(())
+        }
+        Command::ConfigEntrySet(set) if set.entry.kind == ConfigKind::ExportedServices => check_consumers(&set.entry),
+        _ if store.changes_mesh_gateway(command) => require_gateway(rules),
+        _ => Ok(()),
+    }
+}
+
+fn check_consumers(exports: &ConfigEntry) -> Result<(), ApiError> {
+    let services = exports.field("Services").as_array().into_iter().flatten();
+    let consumers = services.flat_map(|service| service["Consumers"].as_array().into_iter().flatten());
+    for peer in consumers.filter_map(|consumer| consumer["Peer"].as_str()) {
+        if !peer.is_empty() && !names::is_label(peer) {
+            return Err(ApiError::bad_request(format!(
+                "no peering can have the name {peer:?}: use lower-case letters, digits and hyphens"
+            )));
+        }
+    }
+
+    Ok(())
 }
 
 impl ServerDatacenter {

@@ -194,3 +194,65 @@ async fn first_peering_waits_for_every_server() {
         assert!(response.body.contains("lacks peering.enabled"), "{response:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_gateways_token_writes_a_gateway_and_no_other_instance_hides_one() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
+    let agent = single(&directory, "east", &[acl]).await;
+    let root = Api::of(&agent).with_token("root");
+    root.until("/v1/acl/token/self", |token| token.is_object()).await;
+    let with_rules = async |name: &str, rules: String| {
+        let policy = root.ok("PUT /v1/acl/policy", json!({"Name": name, "Rules": rules})).await;
+        let token = root.ok("PUT /v1/acl/token", json!({"Policies": [{"ID": policy["ID"]}]})).await;
+        root.with_token(token["SecretID"].as_str().expect("a secret"))
+    };
+    let services = r#"service_prefix "" { policy = "write" } node "a" { policy = "write" }"#;
+    let other = with_rules("other", services.to_owned()).await;
+    let gateway =
+        with_rules("gateway", format!(r#"{services} node "b" {{ policy = "write" }} mesh_gateway = "write""#)).await;
+
+    let egress = json!({"egress": {"Address": "127.0.0.1", "Port": 8444}});
+    let real =
+        json!({"ID": "gate", "Service": "gate", "Kind": "mesh-gateway", "Port": 8443, "TaggedAddresses": egress});
+    let plain = json!({"ID": "gate", "Service": "gate", "Port": 1});
+    let on =
+        |node: &str, service: &serde_json::Value| json!({"Node": node, "Address": "127.0.0.1", "Service": service});
+    gateway.ok("PUT /v1/catalog/register", on("b", &real)).await;
+    other.ok("PUT /v1/catalog/register", on("a", &plain)).await;
+
+    let in_transaction =
+        |verb: &str, node: &str, service| json!([{"Service": {"Verb": verb, "Node": node, "Service": service}}]);
+    for (request, body) in [
+        ("PUT /v1/catalog/register", on("a", &real)),
+        ("PUT /v1/catalog/register", on("b", &plain)),
+        ("PUT /v1/catalog/deregister", json!({"Node": "b", "ServiceID": "gate"})),
+        ("PUT /v1/txn", in_transaction("set", "a", &real)),
+        ("PUT /v1/txn", in_transaction("delete", "b", &plain)),
+    ] {
+        assert_eq!(other.send(request, body.clone()).await.status, 403, "{request} {body}");
+    }
+
+    root.ok("PUT /v1/config", json!({"Kind": "mesh", "Peering": {"PeerThroughMeshGateways": true}})).await;
+    root.ok("POST /v1/peering/token", json!({"PeerName": "west"})).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn setup_that_cannot_work_names_its_remedy() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
+    let elsewhere = format!("-hcl=addresses {{ grpc_tls = {:?} }}", next_address());
+    let agent = single(&directory, "east", &[acl, &elsewhere]).await;
+    let root = Api::of(&agent).with_token("root");
+    root.until("/v1/acl/token/self", |token| token.is_object()).await;
+
+    let services = json!([{"Name": "api", "Consumers": [{"Peer": "West"}]}]);
+    let export = json!({"Kind": "exported-services", "Name": "default", "Services": services});
+    for (request, body, remedy) in [
+        ("POST /v1/peering/token", json!({"PeerName": "west"}), "set addresses.grpc_tls"),
+        ("PUT /v1/config", export, "use lower-case letters"),
+    ] {
+        let response = root.send(request, body).await;
+        assert!(response.status == 400 && response.body.contains(remedy), "{response:?}");
+    }
+}

@@ -79,7 +79,7 @@ impl Cluster {
         gateway.kill().and_then(|()| gateway.wait()).expect("it exits");
     }
 
-    fn connect(&mut self, arguments: &str) {
+    pub(crate) fn connect(&mut self, arguments: &str) {
         let log =
             File::options().create(true).append(true).open(self.directory.path().join("proxies.log")).expect("a log");
         let mut command = Command::new(lictor());

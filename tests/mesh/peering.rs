@@ -121,3 +121,17 @@ async fn mesh_entry_restricts_the_tls_of_peers() {
         .await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peering_survives_the_quick_replacement_of_its_gateway() {
+    let [mut east, west] = peered("tcp").await;
+    let mut old = east.processes.pop().expect("the gateway");
+    let address = format!("{}:8453", east.agent.address);
+
+    east.connect(&format!("gateway -kind=mesh -address={address} -egress-port=8454 -register -register-id=second"));
+    west.api.until("/v1/health/connect/api?peer=east&passing", |gateways| gateways.to_string().contains("8453")).await;
+    old.kill().and_then(|()| old.wait()).expect("it exits");
+
+    east.api.ok("PUT /v1/agent/service/register", json!({"ID": "application", "Name": "api"})).await;
+    west.api.until("/v1/catalog/service/api?peer=east", |instances| instances[0].is_object()).await;
+}

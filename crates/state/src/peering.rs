@@ -15,7 +15,6 @@ use lictor_peering::names::service_of_import;
 use lictor_peering::{Peering, PeeringStatus, StreamStatus};
 use lictor_types::Index;
 
-pub(crate) use self::gateways::serves_peers;
 use crate::changes::Table;
 use crate::published::Published;
 use crate::store::{INITIAL_INDEX, Store};

@@ -1,12 +1,13 @@
 //! Where peers reach this datacenter's servers.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lictor_peering::limits::ADDRESSES_MAX;
 use lictor_peering::names;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
-use lictor_types::Credential;
+use lictor_types::{ApiError, Credential};
 
 use crate::datacenter::ServerDatacenter;
 
@@ -26,6 +27,24 @@ impl ServerDatacenter {
         addresses.sort();
         self.peerings.addresses.send_if_modified(|current| std::mem::replace(current, addresses.clone()) != addresses);
         addresses
+    }
+
+    /// Fails if this server advertises another address than the loopback one on which it serves peers.
+    pub(super) fn check_peering_listener(&self) -> Result<(), ApiError> {
+        let listeners = self.peerings.network.get().map_or(&[][..], |network| &network.listeners);
+        let voters = self.consensus.membership().voters;
+        let own = voters.iter().find(|voter| voter.id == self.consensus.id());
+        let Some(own) = own.and_then(|own| own.server.address.parse::<SocketAddr>().ok()) else { return Ok(()) };
+
+        let is_unreachable = |listener: &SocketAddr| listener.ip().is_loopback() && listener.ip() != own.ip();
+        match listeners.first() {
+            Some(listener) if listeners.iter().all(is_unreachable) => Err(ApiError::bad_request(format!(
+                "peers would dial {}, but the leader listens for them only on {listener}: set addresses.grpc_tls on \
+                 the servers",
+                own.ip()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     async fn voter_addresses(&self) -> Vec<String> {

@@ -86,6 +86,10 @@ impl ServerDatacenter {
                 "the leader does not listen for peers: set ports.grpc_tls on the servers",
             ));
         }
+        // A user's own addresses may lead to loopback through a tunnel.
+        if token.manual_server_addresses.is_empty() {
+            self.check_peering_listener()?;
+        }
         if token.addresses().is_empty() {
             return Err(ApiError::bad_request(
                 "PeerThroughMeshGateways is set, and no built-in mesh gateway is registered: start one",

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use lictor_peering::wire::code;
-use lictor_peering::{Edit, Peering, PeeringState, StreamStatus};
+use lictor_peering::{Dialing, Edit, Peering, PeeringState, StreamStatus, names};
 use lictor_runtime::{Backoff, Tasks};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -58,6 +58,7 @@ impl Drop for Leading<'_> {
 pub(crate) async fn run(datacenter: Arc<ServerDatacenter>, tasks: Tasks) {
     let _leading = Leading(&datacenter);
     let mut watch = datacenter.published.watch_peerings(None);
+    let mut gateways = datacenter.published.watch_federation_gateways();
     let mut refreshed: Option<Instant> = None;
     loop {
         let peerings: Vec<_> = datacenter.published.look(|store| store.peerings().cloned().collect());
@@ -71,7 +72,12 @@ pub(crate) async fn run(datacenter: Arc<ServerDatacenter>, tasks: Tasks) {
             let datacenter = Arc::clone(&datacenter);
             tasks.spawn(async move { drop(datacenter.refresh_peering_addresses().await) });
         }
-        let _either = timeout(REFRESH_INTERVAL, watch.changed()).await;
+
+        tokio::select! {
+            // Dialers must learn of a new gateway while the old one still carries their streams.
+            () = gateways.changed() => refreshed = None,
+            _ = timeout(REFRESH_INTERVAL, watch.changed()) => {}
+        }
     }
 }
 
@@ -194,7 +200,7 @@ impl Link {
                 continue;
             };
             sleep(REDIAL.after(*failures, &*datacenter.rng)).await;
-            match dial::open_stream(datacenter, &dialing).await {
+            match self.dial(datacenter, &dialing).await {
                 Ok(call) => return call,
                 Err(status) if status.code == code::FAILED_PRECONDITION && followers < FOLLOWER_ATTEMPTS => {
                     followers += 1;
@@ -205,6 +211,24 @@ impl Link {
                     *failures = failures.saturating_add(1);
                 }
             }
+        }
+    }
+
+    /// If none of the peer's addresses responds, tries the gateways that it has exported. They may be newer.
+    async fn dial(&self, datacenter: &ServerDatacenter, dialing: &Dialing) -> Result<Call, Status> {
+        let failure = match dial::open_stream(datacenter, dialing).await {
+            Err(status) if status.code == code::UNAVAILABLE && !dialing.has_manual_addresses => status,
+            result => return result,
+        };
+
+        let gateways = datacenter.published.look(|store| store.gateways_of_peer(&self.peering.name));
+        let mut other = dialing.clone();
+        other.addresses = gateways.iter().map(|(host, port)| names::address(host, *port)).collect();
+        other.addresses.retain(|address| !dialing.addresses.contains(address));
+
+        match dial::open_stream(datacenter, &other).await {
+            Err(status) if status.code == code::UNAVAILABLE => Err(failure),
+            result => result,
         }
     }
 

@@ -109,7 +109,7 @@ fn is_own_registration(token: &Token, command: &Command) -> bool {
     // The catalog sends the traffic of other services to every other kind of gateway.
     let is_allowed = |service: &NodeService| {
         let is_ordinary = matches!(service.kind.as_str(), "" | KIND_CONNECT_PROXY | KIND_API_GATEWAY);
-        is_ordinary || !is_restricted(token) && !crate::peering::serves_peers(service)
+        is_ordinary || !is_restricted(token) && !crate::tables::services::serves_peers(service)
     };
     match command {
         Command::Register(it) => is_own(&it.node) && it.service.as_ref().is_none_or(is_allowed),

@@ -10,26 +10,22 @@ use lictor_peering::mesh::{
 };
 use lictor_peering::names::{self, ExportedName, PROXY_SUFFIX};
 use lictor_peering::{MeshAccess, TrustBundle};
-use lictor_types::gateway::KIND_MESH_GATEWAY;
 use lictor_types::intention::WILDCARD;
-use lictor_types::{ApiError, CheckServiceNode, CheckStatus, ConfigKind, Index, NodeService};
+use lictor_types::transaction::TransactionOperation;
+use lictor_types::{ApiError, CheckServiceNode, CheckStatus, Command, ConfigKind, Index, NodeName, NodeService};
 
 use super::exports::is_exportable;
 use crate::access::Rules;
 use crate::changes::Table;
 use crate::published::Published;
 use crate::store::Store;
+use crate::tables::nodes::node_key;
 use crate::tables::peerings::import_key;
-use crate::tables::services::SERVERS;
+use crate::tables::services::{SERVERS, serves_peers};
 use crate::watches::{Watch, WatchKey};
 
 /// What the routes depend on, beside the servers.
 const OF_ROUTES: [Table; 4] = [Table::ConfigEntries, Table::VirtualAddresses, Table::Bundles, Table::MeshGateways];
-
-/// Whether it is a built-in mesh gateway. Our Envoy gateways do not serve peers.
-pub(crate) fn serves_peers(service: &NodeService) -> bool {
-    service.kind == KIND_MESH_GATEWAY && service.tagged_addresses.contains_key(EGRESS_TAG)
-}
 
 fn import_of(query: &PeerServiceQuery) -> String {
     query.service.to_ascii_lowercase() + PROXY_SUFFIX
@@ -48,9 +44,35 @@ pub(super) fn addresses<'a>(instances: impl Iterator<Item = &'a CheckServiceNode
 impl Store {
     /// The instances of this datacenter's built-in mesh gateways.
     pub fn mesh_gateways(&self) -> Vec<CheckServiceNode> {
-        let instances =
-            self.services_of_kind(KIND_MESH_GATEWAY).flat_map(|it| self.exported_instances(it.name.as_str()));
-        instances.filter(|it| serves_peers(&it.service)).collect()
+        let instances = self.services.of_mesh_gateways().flat_map(|name| self.exported_instances(name));
+        instances.filter(|instance| serves_peers(&instance.service)).collect()
+    }
+
+    /// Whether `command` writes, replaces or removes the instance of a built-in mesh gateway.
+    pub fn changes_mesh_gateway(&self, command: &Command) -> bool {
+        let is_stored = |node: &NodeName, id: &str| {
+            self.services.get(&node_key(node), id).is_some_and(|stored| serves_peers(stored))
+        };
+        let is_gateway =
+            |node: &NodeName, service: &NodeService| serves_peers(service) || is_stored(node, service.id_text());
+
+        match command {
+            Command::Register(new) => new.service.as_ref().is_some_and(|service| is_gateway(&new.node, service)),
+            Command::Deregister(old) => old.service_id.as_ref().is_some_and(|id| is_stored(&old.node, id.as_str())),
+            Command::Transaction(transaction) => transaction.operations.iter().any(|operation| match operation {
+                TransactionOperation::Service(write) => !operation.is_read() && is_gateway(&write.node, &write.service),
+                _ => false,
+            }),
+            _ => false,
+        }
+    }
+
+    /// The addresses of a peer's mesh gateways, as it has last exported them.
+    pub fn gateways_of_peer(&self, peer: &str) -> BTreeSet<Address> {
+        // Every import of a peer lists the same gateways.
+        let import = self.import_names(peer).find(|import| import.ends_with(PROXY_SUFFIX));
+        let instances = import.into_iter().flat_map(|import| self.imported_instances(peer, import));
+        addresses(instances.map(|instance| &instance.entry), WAN_TAG)
     }
 
     /// Where peers dial our servers, if the `mesh` entry, or else `is_default`, sends them through the gateways.
@@ -126,8 +148,10 @@ impl Store {
     }
 
     pub(super) fn mesh_gateways_index(&self) -> Index {
-        let of_gateways = self.services_of_kind(KIND_MESH_GATEWAY).map(|it| self.exported_index(it.name.as_str()));
-        of_gateways.fold(self.indexes.of_extinction(Table::Services), Index::max)
+        let of_gateways = self.services.of_mesh_gateways().map(|name| self.exported_index(name));
+        // The last gateway of a service may have left other instances behind.
+        let of_removals = self.indexes.of_extinction(Table::Services).max(self.highest_index(&[Table::MeshGateways]));
+        of_gateways.fold(of_removals, Index::max)
     }
 
     fn imported_gateways(

@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use lictor_peering::mesh::EGRESS_TAG;
 use lictor_types::NodeService;
+use lictor_types::gateway::KIND_MESH_GATEWAY;
 
 use super::{Key, address_key, of_first, of_pair};
 
@@ -29,6 +31,8 @@ pub(crate) struct Services {
     per_service: OrdMap<Key, u64>,
     /// The number of instances of each kind, and of [`NATIVE`] ones. The empty kind excludes [`SERVERS`].
     per_kind: OrdMap<Key, u64>,
+    /// The number of built-in mesh gateways of each service.
+    per_gateway_service: OrdMap<Key, u64>,
 }
 
 /// The key of the service that `service` is an instance of.
@@ -39,6 +43,11 @@ pub(crate) fn service_key(service: &NodeService) -> Key {
 /// The key of the service whose callers `service` serves over mutual TLS.
 pub(crate) fn connect_key(service: &NodeService) -> Option<Key> {
     service.connect_destination().map(|name| Key::from(name.to_ascii_lowercase()))
+}
+
+/// Whether it is a built-in mesh gateway. Our Envoy gateways do not serve peers.
+pub(crate) fn serves_peers(service: &NodeService) -> bool {
+    service.kind == KIND_MESH_GATEWAY && service.tagged_addresses.contains_key(EGRESS_TAG)
 }
 
 impl Services {
@@ -101,6 +110,14 @@ impl Services {
         if instance.connect.native {
             add(&mut self.per_kind, NATIVE, change);
         }
+        if serves_peers(instance) {
+            add(&mut self.per_gateway_service, name, change);
+        }
+    }
+
+    /// The services that have a built-in mesh gateway among their instances.
+    pub(crate) fn of_mesh_gateways(&self) -> impl Iterator<Item = &Key> {
+        self.per_gateway_service.keys()
     }
 
     /// The number of instances of each service.
