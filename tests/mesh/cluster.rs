@@ -103,13 +103,19 @@ impl Cluster {
     /// Waits until a call of `web` ends with `expected`. `request` is a path, and further arguments of curl.
     pub(crate) async fn calls(&self, port: u16, request: &str, expected: &str) -> String {
         eventually(&format!("{port}{request} returns {expected:?}"), START_LIMIT, async || {
-            let mut curl = Command::new("curl");
-            curl.args(["--silent", "--noproxy", "*", "--max-time", "5", "--write-out", " %{http_code}"]);
-            curl.args(format!("http://{}:{port}{request}", self.agent.address).split(' '));
-            let (Ok(output) | Err(output)) = tools::captured(&mut curl, START_LIMIT);
+            let output = self.call(port, request);
             if output.ends_with(expected) { Ok(output) } else { Err(output) }
         })
         .await
+    }
+
+    /// One call of `web`: the response's body and status.
+    pub(crate) fn call(&self, port: u16, request: &str) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--noproxy", "*", "--max-time", "5", "--write-out", " %{http_code}"]);
+        curl.args(format!("http://{}:{port}{request}", self.agent.address).split(' '));
+        let (Ok(output) | Err(output)) = tools::captured(&mut curl, START_LIMIT);
+        output
     }
 
     /// Runs `change` while a connection to the peer is open, and waits until that is closed.
@@ -151,6 +157,7 @@ pub(crate) async fn application(address: &str, name: &'static str) -> u16 {
         let user = request.headers().get("x-user");
         let mut response = Response::new(format!("{user:?} {caller:?} {} {name}", request.uri().path()));
         match request.headers().get("authorization") {
+            _ if request.uri().path() == "/error" => *response.status_mut() = hyper::StatusCode::INTERNAL_SERVER_ERROR,
             _ if !request.uri().path().starts_with("/check/") => {}
             Some(user) => _ = response.headers_mut().insert("x-user", user.clone()),
             None => *response.status_mut() = hyper::StatusCode::UNAUTHORIZED,

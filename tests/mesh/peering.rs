@@ -5,9 +5,10 @@ use std::process::Command;
 use lictor_tests::peering::Api;
 use lictor_tests::process::START_LIMIT;
 use lictor_tests::{eventually, tools};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::cluster::{CLOSED, Cluster, LOCAL, REMOTE, VIA_OWN_GATEWAY};
+use crate::cluster::{CLOSED, Cluster, LOCAL, REMOTE, VIA_OWN_GATEWAY, application};
 
 async fn start(name: &'static str, peer: &str, protocol: &str) -> Cluster {
     let mut cluster = Cluster::start(name, &["-grpc-tls-port=8503"], ("DestinationPeer", peer)).await;
@@ -134,4 +135,74 @@ async fn peering_survives_the_quick_replacement_of_its_gateway() {
 
     east.api.ok("PUT /v1/agent/service/register", json!({"ID": "application", "Name": "api"})).await;
     west.api.until("/v1/catalog/service/api?peer=east", |instances| instances[0].is_object()).await;
+}
+
+/// West's own `api` is down, and fails over to east and then to `next`.
+async fn failing_over_to_east(next: Value) -> [Cluster; 2] {
+    let [east, west] = peered("http").await;
+    east.intend(json!([allow("web", "west")])).await;
+    west.write(json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})).await;
+    let failover = json!({"*": {"Targets": [{"Peer": "east"}, next]}});
+    west.write(json!({"Kind": "service-resolver", "Name": "api", "Failover": failover})).await;
+
+    west.set_api_down(true).await;
+    west.calls(LOCAL, "/", "east 200").await;
+    [east, west]
+}
+
+#[track_caller]
+fn all_calls_end_with(caller: &Cluster, port: u16, path: &str, expected: &str) {
+    for _ in 0..10 {
+        let output = caller.call(port, path);
+        assert!(output.ends_with(expected), "{output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn errors_of_its_application_do_not_eject_the_last_peer() {
+    let [_east, west] = failing_over_to_east(json!({"Service": "standby"})).await;
+
+    all_calls_end_with(&west, LOCAL, "/error", "east 500");
+    all_calls_end_with(&west, LOCAL, "/", "east 200");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn call_moves_on_from_a_peer_without_an_instance() {
+    let [east, west] = failing_over_to_east(json!({"Service": "web"})).await;
+    west.write(json!({"Kind": "service-intentions", "Name": "web", "Sources": [allow("web", "")]})).await;
+    // With a resolver, the service stays exported.
+    east.write(json!({"Kind": "service-resolver", "Name": "api", "ConnectTimeout": "3s"})).await;
+
+    east.api.ok("PUT /v1/agent/service/deregister/api", Value::Null).await;
+    east.calls(LOCAL, "/", " 503").await;
+    // The gateway may see the change after east's own proxy, but five failures would eject it.
+    let is_moved = (0..4).any(|_| west.call(LOCAL, "/").ends_with("west 200"));
+
+    assert!(is_moved, "the gateway responds without an instance");
+    all_calls_end_with(&west, LOCAL, "/", "west 200");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn frozen_sidecar_behind_the_gateway_fails_no_call() {
+    let [mut east, west] = peered("tcp").await;
+    east.intend(json!([allow("web", "west")])).await;
+    let host = east.agent.address.clone();
+    let port = application(&host, "second").await;
+    let proxy = json!({"DestinationServiceName": "api", "LocalServiceAddress": host, "LocalServicePort": port,
+        "Config": {"bind_address": host}});
+    let second =
+        json!({"Kind": "connect-proxy", "ID": "api-2", "Name": "api-sidecar-proxy", "Port": 21009, "Proxy": proxy});
+    east.api.ok("PUT /v1/agent/service/register", second).await;
+    east.connect("proxy -proxy-id=api-2");
+    for expected in ["second 200", "east 200"] {
+        west.calls(REMOTE, "/", expected).await;
+    }
+    west.calls(VIA_OWN_GATEWAY, "/", " 200").await;
+
+    let frozen = east.processes.last().expect("the second sidecar");
+    kill_process(Pid::from_child(frozen), Signal::STOP).expect("it stops");
+
+    for port in [VIA_OWN_GATEWAY, REMOTE] {
+        all_calls_end_with(&west, port, "/", "east 200");
+    }
 }

@@ -156,8 +156,12 @@ impl MeshGateway {
         }
         route.upstream.loaded().await;
         let (stream, transit) = match trust.filter(|_| route.upstream.plan().protocol.is_http()) {
+            // A failed connection lets the caller fail over, and a 503 does not.
+            Some(_) if !route.upstream.plan().has_endpoints() => {
+                return Err(io::Error::other(format!("{} has no healthy instance", route.upstream.service())));
+            }
             Some(trust) => Box::pin(self.terminate(hello, io, &route, &trust)).await?,
-            None => (io.into_plain(&hello.bytes), Transit::Passthrough),
+            None => (io.into_plain(&[]), Transit::Passthrough(hello.bytes.into())),
         };
         Ok(Some((stream, transit, route)))
     }
@@ -205,8 +209,15 @@ impl MeshGateway {
         let began = Instant::now();
         let client = Client::of(&stream, caller, self.dialer.tls.clock(), &self.dialer.rng);
         if matches!(outbound.transit, Some(Transit::Terminated(_))) {
-            let drain = self.drain.clone();
-            *outbound.rerouted.lock() = Some(Box::pin(async move { drain.reached(Phase::Refusing).await }));
+            let (drain, upstream) = (self.drain.clone(), Arc::clone(&outbound.upstream));
+            // The caller pools this connection, and fails over only when it cannot open the next.
+            *outbound.rerouted.lock() = Some(Box::pin(async move {
+                tokio::select! {
+                    () = drain.reached(Phase::Refusing) => {}
+                    () = upstream.until(|plan| !plan.has_endpoints()) => {}
+                }
+            }));
+
             let outbound = Arc::new(outbound);
             Box::pin(outbound.serve_http(outbound.clone(), stream, client)).await;
         } else if let Some(instance) = Box::pin(outbound.connect_bytes(caller)).await {

@@ -4,6 +4,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use lictor_runtime::Tasks;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -16,6 +18,8 @@ const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Unanswered probes before the connection is dropped. A dead peer is detected within two minutes.
 const KEEPALIVE_TRIES: u32 = 4;
+/// How long one address of a name gets before the next is dialled too, as RFC 8305 advises.
+const STAGGER: Duration = Duration::from_millis(250);
 /// Listen backlog; the default of `net.core.somaxconn`, which caps it.
 pub(super) const BACKLOG: u32 = 4096;
 
@@ -59,6 +63,30 @@ pub async fn dial(address: SocketAddr, limit: Duration) -> io::Result<TcpStream>
     })??;
     prepare(&stream)?;
     Ok(stream)
+}
+
+/// Connects to the first of a name's `addresses` that accepts. One that is silent delays the next by [`STAGGER`].
+pub(crate) async fn dial_any(addresses: &[SocketAddr], limit: Duration) -> io::Result<TcpStream> {
+    match addresses {
+        [only] => dial(*only, limit).await,
+        // Boxed, because it would enlarge every connection's future.
+        _ => Box::pin(dial_staggered(addresses, limit)).await,
+    }
+}
+
+async fn dial_staggered(addresses: &[SocketAddr], limit: Duration) -> io::Result<TcpStream> {
+    let mut waiting = addresses.iter();
+    let mut running = FuturesUnordered::new();
+    let mut error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    loop {
+        running.extend(waiting.next().map(|address| dial(*address, limit)));
+        match tokio::time::timeout(STAGGER, running.next()).await {
+            Ok(Some(Ok(stream))) => return Ok(stream),
+            Ok(Some(Err(latest))) => error = latest,
+            Ok(None) => return Err(error),
+            Err(_) => {}
+        }
+    }
 }
 
 /// A listener's port could not be bound.
@@ -172,6 +200,24 @@ mod tests {
         let listener = port.listen().unwrap();
         let (dialled, accepted) = tokio::join!(dial(address, Duration::from_secs(5)), listener.accept());
         assert_eq!(dialled.unwrap().local_addr().unwrap(), accepted.unwrap().1);
+    }
+
+    #[tokio::test]
+    async fn any_address_of_a_name_serves_while_the_others_refuse_or_are_silent() {
+        let any_port = || BoundPort::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let (refusing, serving) = (any_port(), any_port().listen().unwrap());
+        let limit = Duration::from_secs(3600);
+
+        // The kernel ignores a connection while the backlog is full.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let silent = socket.listen(0).unwrap();
+        let _backlog = dial(silent.local_addr().unwrap(), limit).await.unwrap();
+
+        let addresses = [refusing.address(), silent.local_addr().unwrap(), serving.local_addr().unwrap()];
+        assert_eq!(dial_any(&addresses, limit).await.unwrap().peer_addr().unwrap(), addresses[2]);
+        let error = dial_any(&[addresses[0]; 2], limit).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[tokio::test]

@@ -281,12 +281,19 @@ impl Backend {
         affinity.choose(|host| self.balance(Pick { host, ..pick }, now, rng).map(|picked| (picked.1.host(), picked)))
     }
 
-    /// Chooses an endpoint of the first target that has a usable one. Suspended endpoints are the last resort.
+    /// Chooses an endpoint of the first target that has a usable one. Suspended endpoints come next, and a peer's
+    /// ejected gateways last: its application's errors eject them all, although each instance behind them may serve.
     fn balance(&self, pick: Pick<'_>, now: Instant, rng: &dyn Rng) -> Option<(&Target, &Arc<Endpoint>)> {
         let among = |accepts_suspended| {
             self.targets.iter().find_map(|target| Some((target, target.pick(pick, accepts_suspended, now, rng)?)))
         };
-        among(false).or_else(|| among(true))
+        let among_peers = || {
+            let mut peers = self.targets.iter().filter(|target| target.id.peer.is_some());
+            let pick = Pick { ignores_ejection: true, ..pick };
+            peers.find_map(|target| Some((target, target.pick(pick, true, now, rng)?)))
+        };
+
+        among(false).or_else(|| among(true)).or_else(among_peers)
     }
 
     /// Whether any target has an endpoint, among `within` if that is set.

@@ -51,8 +51,8 @@ pub(crate) struct OutboundConnection {
 
 /// What a mesh gateway does with the TLS of a connection.
 pub(crate) enum Transit {
-    /// It reaches the instance unchanged.
-    Passthrough,
+    /// It reaches the instance unchanged, beginning with this ClientHello.
+    Passthrough(Box<[u8]>),
     /// The gateway has verified the caller, whom this `x-forwarded-client-cert` describes.
     Terminated(HeaderValue),
 }
@@ -239,8 +239,11 @@ impl OutboundConnection {
 
     /// How this connection reaches instances.
     pub(super) fn connector(&self) -> Connector<'_> {
-        let is_passthrough = matches!(self.transit, Some(Transit::Passthrough));
-        Connector { dialer: &self.dialer, port: self.port, affinity: self.affinity.as_deref(), is_passthrough }
+        let client_hello = match &self.transit {
+            Some(Transit::Passthrough(client_hello)) => Some(&**client_hello),
+            _ => None,
+        };
+        Connector { dialer: &self.dialer, port: self.port, affinity: self.affinity.as_deref(), client_hello }
     }
 
     /// The backend `name`, after waiting for it to have an instance if this connection does.

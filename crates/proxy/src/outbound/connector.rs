@@ -14,7 +14,6 @@ use super::dialer::{ConnectError, Dialer};
 use super::hedge::{Attempt, Pacing, hedge};
 use super::limits::Permit;
 use super::{dials, probe};
-use crate::io::socket;
 use crate::io::stream::Stream;
 use crate::telemetry::EdgeMetrics;
 
@@ -25,8 +24,8 @@ pub(super) struct Connector<'a> {
     /// The application's port on an upstream's instances, unless it is the main port.
     pub(super) port: Option<u16>,
     pub(super) affinity: Option<&'a Affinity>,
-    /// Whether the caller does the handshake itself, through a mesh gateway.
-    pub(super) is_passthrough: bool,
+    /// The caller's ClientHello, if it does the handshake itself through a mesh gateway.
+    pub(super) client_hello: Option<&'a [u8]>,
 }
 
 /// A backend, and the addresses that a connection is confined to.
@@ -51,7 +50,7 @@ pub(crate) type Dial<'a, T> = Boxed<'a, io::Result<T>>;
 impl<'a> Connector<'a> {
     /// For a call without a port or a session of its own.
     pub(super) fn new(dialer: &'a Dialer) -> Self {
-        Self { dialer, port: None, affinity: None, is_passthrough: false }
+        Self { dialer, port: None, affinity: None, client_hello: None }
     }
 
     /// The constraints on every choice of an endpoint of `destination`. Also probes those that are newly unheard.
@@ -144,11 +143,8 @@ impl<'a> Connector<'a> {
         if let Some(access) = endpoint.access().cloned() {
             return Ok(Box::pin(async move { access.dial(dialer, endpoint.address(), alpn, limit).await }));
         }
-        if self.is_passthrough {
-            return Ok(Box::pin(async move {
-                let addresses = dialer.resolver.resolve(endpoint.address()).await?;
-                Ok(socket::dial(addresses[0], limit).await?.into())
-            }));
+        if let Some(client_hello) = self.client_hello {
+            return Ok(Box::pin(async move { dialer.pass_on(endpoint.address(), client_hello, limit).await }));
         }
         let hello = dialer.hello_to(&target.id, self.port, alpn)?;
         Ok(Box::pin(async move { dialer.dial(endpoint.address(), hello, limit).await }))

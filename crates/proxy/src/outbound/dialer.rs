@@ -363,7 +363,7 @@ impl Dialer {
 
     /// Succeeds if `address` responds to a ClientHello. Abandons the handshake.
     pub(crate) async fn probe(&self, address: &str, hello: Hello, limit: Duration) -> io::Result<()> {
-        let mut socket = socket::dial(self.resolver.resolve(address).await?[0], limit).await?;
+        let mut socket = socket::dial_any(&self.resolver.resolve(address).await?, limit).await?;
         let mut record = Vec::new();
         rustls::ClientConnection::new(hello.config, hello.name).map_err(io::Error::other)?.write_tls(&mut record)?;
         socket.write_all(&record).await?;
@@ -376,6 +376,18 @@ impl Dialer {
         Ok(())
     }
 
+    /// Connects to `address`, sends a caller's ClientHello, and waits for the first byte of the response. The kernel of a
+    /// frozen instance still accepts connections, and until that byte the hello can be sent to another.
+    pub(super) async fn pass_on(&self, address: &str, client_hello: &[u8], limit: Duration) -> io::Result<Stream> {
+        let mut socket = socket::dial_any(&self.resolver.resolve(address).await?, limit).await?;
+        socket.write_all(client_hello).await?;
+
+        if socket.peek(&mut [0]).await? == 0 {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection before the handshake"));
+        }
+        Ok(socket.into())
+    }
+
     /// Connects to `address` within `limit`, and performs the handshake.
     pub(crate) async fn dial(
         &self,
@@ -384,7 +396,7 @@ impl Dialer {
         limit: Duration,
     ) -> io::Result<Stream> {
         let addresses = self.resolver.resolve(address).await?;
-        let socket = ReadAhead::from(socket::dial(addresses[0], limit).await?);
+        let socket = ReadAhead::from(socket::dial_any(&addresses, limit).await?);
         let limit_buffer = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(TLS_BUFFER));
         let stream = TlsConnector::from(config).connect_with(name, socket, limit_buffer).await;
         self.counters.count_handshake(stream.is_ok());

@@ -29,7 +29,7 @@ pub fn dial_tap<'a>(
         let mut config = tls.mesh_client(credential, &expected).map_err(io::Error::other)?;
         std::sync::Arc::make_mut(&mut config).alpn_protocols = vec![tap::ALPN.to_vec()];
         let name = mesh_server_name(&expected).map_err(io::Error::other)?;
-        let socket = socket::dial(resolver.resolve(address).await?[0], CONNECT_TIMEOUT).await?;
+        let socket = socket::dial_any(&resolver.resolve(address).await?, CONNECT_TIMEOUT).await?;
         let stream = TlsConnector::from(config).connect(name, socket).await?;
         // Otherwise the filter would reach the application.
         if stream.get_ref().1.alpn_protocol() != Some(tap::ALPN) {

@@ -218,6 +218,11 @@ impl CompiledPlan {
             .any(|it| it.id.peer.as_ref().is_some_and(|peer| peer.bundle.roots.is_empty()) && *it.name == *name)
     }
 
+    /// Whether any target has a healthy endpoint.
+    pub(crate) fn has_endpoints(&self) -> bool {
+        self.targets().any(|target| target.size() > 0)
+    }
+
     /// The targets of all backends.
     pub(crate) fn targets(&self) -> impl Iterator<Item = &Target> {
         self.backends.values().flat_map(|backend| &backend.targets)
