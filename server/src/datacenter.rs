@@ -240,8 +240,10 @@ impl ServerDatacenter {
         let command = self.bounded(self.sealed(command)?);
         let has_patterns = matches!(command, Command::PreparedQuerySet(_) | Command::ConfigEntrySet(_));
         let authorize = |store: &Store| {
-            crate::peering::admit_write(store, &rules, &command)?;
+            // The authorizer takes the command, and its error comes first.
+            let for_peers = crate::peering::admit_write(store, &rules, &command);
             let mut authorized = self.authorizer.authorize_command(&rules, store, command)?;
+            for_peers?;
             self.members.may_register(store, authorized.get())?;
             let rewrite = authorized.spare_reserved_keys(store);
             Ok::<_, ApiError>((authorized, rewrite))

@@ -255,4 +255,9 @@ async fn setup_that_cannot_work_names_its_remedy() {
         let response = root.send(request, body).await;
         assert!(response.status == 400 && response.body.contains(remedy), "{response:?}");
     }
+
+    let line = format!("migrate peer -consul-addr {0}:8500 -http-addr {0}:8500", agent.address);
+    let error = tools::captured(std::process::Command::new(lictor()).args(line.split(' ')), START_LIMIT);
+    let error = error.expect_err("it has no token");
+    assert!(error.contains("-consul-token-file") && !error.contains("CONSUL_HTTP_TOKEN"), "{error}");
 }

@@ -15,7 +15,7 @@ use lictor_rpc::extension::{
     OidcCommand,
 };
 use lictor_types::ca::CaSettings;
-use lictor_types::history::{HistoryQuery, Origin};
+use lictor_types::history::{Actor, HistoryQuery, Origin};
 use lictor_types::intention::Intention;
 use lictor_types::issuer::{IssuerCommand, IssuerStatus, Provider};
 use lictor_types::rpc::SignLeaf;
@@ -232,4 +232,19 @@ fn history_is_stable() {
     origin.agent = Some("c1".into());
     origin.user = Some("ann".into());
     check("origin", origin);
+}
+
+/// Added by 0.5.0.
+#[test]
+fn reported_changes_and_claims_are_stable() {
+    let reported = json!({
+        "RequestedAt": 1, "Name": "HTTPRoute/web", "Namespace": "shop", "Action": "delete",
+        "Differences": [{"Field": "spec.hostnames", "Old": "a"}],
+    });
+    check("extended-commands-report", ExtendedCommand::ReportChange(from_value(reported).unwrap()));
+
+    let mut actor: Actor =
+        from_value(json!({"Subject": "u-1", "TokenDescription": "deployer", "ClaimedUser": "ann"})).unwrap();
+    actor.separates_claims = Some(true);
+    check("actor-claims", actor);
 }

@@ -28,7 +28,12 @@ impl Acceptor {
     async fn start() -> Self {
         let core = crate::testing::server().await;
         let tasks = Tasks::new();
-        let network = Network { port: Some(8503), resolver: Resolver::from_system(), tasks: tasks.clone() };
+        let network = Network {
+            port: Some(8503),
+            listeners: Vec::new(),
+            resolver: Resolver::from_system(),
+            tasks: tasks.clone(),
+        };
         core.datacenter.peerings.network.get_or_init(|| network);
         Self { core, tasks }
     }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::plan::{self, EXPORTS, Entries, KINDS, PEER, RESOLVER};
 use super::resource;
-use super::side::Side;
+use super::side::{CONSUL, Side};
 use crate::api::{Api, ApiFlags};
 use crate::input::text_field;
 use crate::output::{Failure, Output};
@@ -64,7 +64,7 @@ struct Plan<'a> {
 
 pub(super) async fn run(flags: PeerFlags) -> Result<Output, Failure> {
     let of_consul = Api::other(&flags.consul_addr, flags.consul_token_file.clone(), flags.consul_ca_file.clone())?;
-    let consul = &Side::read("Consul", of_consul.client().clone()).await?;
+    let consul = &Side::read(CONSUL, of_consul.client().clone()).await?;
     let lictor = &Side::read("Lictor", Api::connect(&flags.api)?.client().clone()).await?;
     let peerings = [consul.peering().await?, lictor.peering().await?];
     let is_active = peerings.each_ref().map(|it| it["State"] == "ACTIVE");

@@ -10,6 +10,9 @@ use super::plan::{Entries, KINDS, PEER, writable};
 use crate::input::text_field;
 use crate::output::Failure;
 
+/// The name of the side that is left.
+pub(super) const CONSUL: &str = "Consul";
+
 pub(super) struct Side {
     pub(super) name: &'static str,
     pub(super) client: Client,
@@ -45,7 +48,14 @@ impl Side {
     /// Fails for a partial result, which could lack a deny.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> Result<T, Failure> {
         let failed = format!("Error reading {path} of {}", self.name);
-        let (result, _) = self.client.get_json(path, query).await.map_err(Failure::because(&failed))?;
+        let (result, _) = match self.client.get_json(path, query).await {
+            // The usual advice names the variables, which hold Lictor's token.
+            Err(ClientError::Status { status: 403, .. }) if self.name == CONSUL && self.client.token().is_none() => {
+                return Err(Failure::new(format!("{failed}: it has ACLs; name its token in -consul-token-file")));
+            }
+            result => result.map_err(Failure::because(&failed))?,
+        };
+
         if self.client.was_filtered() {
             return Err(Failure::new(format!("{failed}: ACLs hide a part of it; use a management token")));
         }
