@@ -1,6 +1,6 @@
 //! The manual's configuration for Keycloak, with a real one.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -50,19 +50,25 @@ fn realm() -> Value {
 }
 
 /// Fills in the login form, as a browser would.
-async fn log_in(mesh: &Mesh, directory: &Path, user: &str) -> Result<Value, String> {
+async fn log_in(mesh: &Mesh, user: &str) -> Result<Value, String> {
     let curl = |arguments: &[&str]| {
-        let mut curl = Command::new("curl");
-        curl.current_dir(directory).args(["-sS", "--noproxy", "*", "-b", user, "-c", user]);
-        tools::captured(curl.args(arguments), LIMIT)
+        tools::captured(Command::new("curl").args(["-sSi", "--noproxy", "*"]).args(arguments), LIMIT)
     };
 
     let form = curl(&[&mesh.auth_url().await?])?;
     let action = form.split_once("action=\"").and_then(|(_, rest)| rest.split('"').next()).ok_or(form.clone())?;
-    let fields = format!("username={user}&password=any");
-    let redirect = curl(&["-d", &fields, "-o", "page", "-w", "%{redirect_url}", &action.replace("&amp;", "&")])?;
+    // They are marked as secure, so curl would drop them without TLS.
+    let cookies = Vec::from_iter(headers(&form, "set-cookie").filter_map(|cookie| cookie.split(';').next()));
 
-    mesh.finish(&parameter(&redirect, "state"), &parameter(&redirect, "code")).await
+    let fields = format!("username={user}&password=any");
+    let response = curl(&["-b", &cookies.join("; "), "-d", &fields, &action.replace("&amp;", "&")])?;
+    let redirect = headers(&response, "location").find(|url| url.starts_with(REDIRECT)).ok_or(response.clone())?;
+    mesh.finish(&parameter(redirect, "state"), &parameter(redirect, "code")).await
+}
+
+fn headers<'a>(response: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let headers = response.lines().filter_map(|line| line.split_once(": "));
+    headers.filter(move |(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -85,7 +91,7 @@ async fn configuration_of_the_manual_admits_only_its_group() {
     mesh.configure(&merged(config, &issuer), selector).await.expect("a method");
     eventually("Keycloak", LIMIT, || mesh.auth_url()).await;
 
-    let token = log_in(&mesh, home, "ann").await.expect("a member");
+    let token = log_in(&mesh, "ann").await.expect("a member");
     assert_eq!(mesh.actor_of(&token).await["Identity"], "ann@example.test via sso");
-    assert_fails(log_in(&mesh, home, "bob").await, "no binding rule");
+    assert_fails(log_in(&mesh, "bob").await, "no binding rule");
 }
