@@ -79,10 +79,15 @@ async fn check(release: Release) {
     // The server generates these again. The archive's would expire one day.
     tar(directory.path(), "-xzf", &archive, &["--exclude=ca.*", "--exclude=server.crt", "--exclude=server.key"]);
     let released = fs::read(directory.path().join(RESPONSES)).expect("the release's responses");
+    // 0.4.0 returned a token's description as if it were verified. The same value must now be in the field for claims.
+    let released = String::from_utf8_lossy(&released).parse::<Value>().expect("JSON").to_string();
+    let [wrong, corrected] =
+        ["Identity", "TokenDescription"].map(|field| format!(r#""{field}":"Initial Management Token""#));
+    let released = released.replace(&wrong, &corrected).parse().expect("JSON");
 
     let mut server = server(release, directory.path(), "s1");
     server.start();
-    assert_contains(&read_all(release, &server).await, &serde_json::from_slice(&released).expect("JSON"));
+    assert_contains(&read_all(release, &server).await, &released);
 
     // Signing needs the sealed key of the mesh CA.
     let leaf = send(&server, "GET", "agent/connect/ca/leaf/web", "").await;

@@ -23,9 +23,9 @@ async function startProvider(context) {
   const redirects = [`${agent}ui/oidc/callback`, `http://${listener}/oidc/callback`, `${issuer}/landing`];
   const handle = new Provider(issuer, {
     clients: [{ client_id: "lictor", client_secret: SECRET, redirect_uris: redirects }],
-    claims: { email: ["email"], groups: ["groups"] },
+    claims: { email: ["email", "email_verified"], groups: ["groups"] },
     pkce: { required: () => true },
-    findAccount: (_, sub) => ({ accountId: sub, claims: () => ({ sub, email: `${sub}@example.test`, groups: sub === "ann" ? ["ops"] : [] }) }),
+    findAccount: (_, sub) => ({ accountId: sub, claims: () => ({ sub, email: `${sub}@example.test`, email_verified: true, groups: sub === "ann" ? ["ops"] : [] }) }),
   }).callback();
   server.on("request", (request, response) => (request.url.startsWith("/landing") ? response.end("ok") : handle(request, response)));
   return {

@@ -89,6 +89,7 @@ export function Changes({ dc }: { dc: string }): JSX.Element {
         <button class="main">Filter</button>
       </form>
       <Problem of={problem} />
+      {!page && !problem && <p class="nothing">Loading…</p>}
       {page?.Recording === false && <p class="warning">Changes are not being recorded: every server needs enable_change_history.</p>}
       {page?.Changes.length === 0 && <p class="nothing">No changes. A token shows only those of the objects that it can read.</p>}
       {page && page.Changes.length > 0 && <ChangeTable changes={page.Changes} />}
