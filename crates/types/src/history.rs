@@ -98,7 +98,7 @@ pub struct Actor {
     #[n(5)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// Not verified: whoever may write the token can choose it.
+    /// Not verified: any caller with `acl:write` can set it.
     #[n(6)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_description: Option<String>,

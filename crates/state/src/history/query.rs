@@ -30,7 +30,7 @@ impl Store {
             })
         };
         let records = records.into_iter().filter_map(|(_, bytes)| minicbor::decode::<Record<'_>>(bytes).ok());
-        let changes = records.filter(|it| is_selected(query, it) && is_visible(it));
+        let changes = records.filter(|record| is_selected(query, record) && is_visible(record));
         let changes = changes.map(|record| change(self.stored_actor(record.actor), record));
         let mut page = HistoryPage::default();
         for change in changes.filter(|it| query.actor.is_empty() || is_actor(&it.actor, &query.actor)) {

@@ -132,7 +132,7 @@ async fn fetch(resolver: &Resolver, source: &Source) -> Result<Published, String
         // The method `jwt` needs none of them.
         endpoints = serde_json::from_slice(&body).unwrap_or_default();
         let body: Discovery = serde_json::from_slice(&body).map_err(|error| format!("{document}: {error}"))?;
-        // Whoever can replace the keys can log in as anyone. Nomad serves both documents without TLS.
+        // A forged key set would admit any login. Nomad serves both documents without TLS.
         if is_confidential(&url) && !is_confidential(&body.jwks_uri) {
             return Err(format!("{document}: its jwks_uri {:.200} needs https://", body.jwks_uri));
         }
