@@ -20,6 +20,7 @@ mod intentions;
 pub(crate) mod links;
 mod listener;
 pub(crate) mod metrics;
+mod rejections;
 mod stream;
 #[cfg(test)]
 mod tests;

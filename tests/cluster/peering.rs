@@ -183,6 +183,34 @@ async fn thousand_services_cross_in_both_directions_and_again_after_a_restore() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dialer_returns_after_it_has_missed_rotations_of_both_roots() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let [acceptor, mut dialer] = [single(&directory, "east", &[]).await, single(&directory, "west", &[]).await];
+    let [east, west] = [&acceptor, &dialer].map(Api::of);
+    Api::peer(&east, &west).await;
+    let rotate = async |api: &Api, key_bits: u32| {
+        let before = api.get("/v1/connect/ca/roots").await["ActiveRootID"].take();
+        let settings = json!({"Provider": "consul", "Config": {"PrivateKeyBits": key_bits}});
+        api.ok("PUT /v1/connect/ca/configuration", settings).await;
+        api.until("/v1/connect/ca/roots", |roots| roots["ActiveRootID"] != before).await;
+    };
+
+    dialer.kill();
+    for key_bits in [384, 256, 384] {
+        rotate(&east, key_bits).await;
+    }
+    dialer.start();
+
+    west.until("/v1/peering/east", |peering| peering["PeerCAPems"].as_array().is_some_and(|roots| roots.len() == 4))
+        .await;
+    rotate(&west, 384).await;
+    east.until("/v1/peering/west", |peering| peering["PeerCAPems"][1].is_string()).await;
+    for (api, path) in [(&east, "/v1/peering/west"), (&west, "/v1/peering/east")] {
+        api.until(path, |peering| peering["State"] == "ACTIVE" && peering["LastError"].is_null()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_peering_waits_for_every_server() {
     let mut cluster = TestCluster::start_with(1, &[]).await;
     cluster.add_server(&["-hcl=peering { enabled = false }".into()]);

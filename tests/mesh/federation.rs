@@ -75,3 +75,58 @@ async fn datacenters_federate_and_call_through_gateways() {
     }
     west.is_cut_by(east.intend(json!([{"Name": "web", "Action": "deny"}]))).await;
 }
+
+/// Two federated datacenters, each with a gateway at port 8443.
+async fn federated(flags: &[&str]) -> [Cluster; 2] {
+    let of_east = [&["-datacenter=east", SETTINGS], flags].concat();
+    let mut east = Cluster::start("east", &of_east, ("Datacenter", "west")).await;
+    east.start_gateway(8443).await;
+
+    let join = format!("-retry-join-wan=east@{}:8443", east.agent.address);
+    let of_west = [&["-datacenter=west", SETTINGS, &join], flags].concat();
+    let mut west = Cluster::start("west", &of_west, ("Datacenter", "east")).await;
+    let roots = east.api.get("/v1/connect/ca/roots").await;
+    west.api.until("/v1/connect/ca/roots", |own| own["ActiveRootID"] == roots["ActiveRootID"]).await;
+    west.start_gateway(8443).await;
+
+    [east, west]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn second_gateway_protects_a_service_with_one_instance() {
+    let [mut east, west] = federated(&[]).await;
+    east.intend(json!([{"Name": "web", "Action": "allow"}])).await;
+    let mut first = east.processes.pop().expect("the gateway");
+    let address = format!("{}:8453", east.agent.address);
+    east.connect(&format!("gateway -kind=mesh -address={address} -egress-port=8454 -register -register-id=second"));
+    east.api.until("/v1/health/service/mesh-gateway?passing", |gateways| gateways[1].is_object()).await;
+    west.calls(REMOTE, "/", "east 200").await;
+
+    first.kill().and_then(|()| first.wait()).expect("it exits");
+    west.calls(REMOTE, "/", "east 200").await;
+
+    let passing = east.api.get("/v1/health/service/mesh-gateway?passing").await;
+    assert!(passing[1].is_object(), "the call has waited for the first gateway's check to fail");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hub_calls_each_of_two_federated_peers_that_know_it_by_one_name() {
+    const PEERING: &[&str] = &["-grpc-tls-port=8503"];
+    let ([east, west], mut hub) =
+        tokio::join!(federated(PEERING), Cluster::start("hub", PEERING, ("DestinationPeer", "east")));
+    hub.start_gateway(8443).await;
+    east.api.export("hub", &["api"]).await;
+
+    for (name, dialer) in [("west", &west), ("east", &east)] {
+        let mut request = hub.api.ok("POST /v1/peering/token", json!({"PeerName": name})).await;
+        request["PeerName"] = "hub".into();
+        dialer.api.ok("POST /v1/peering/establish", request).await;
+        hub.api.until(&format!("/v1/health/connect/api?peer={name}"), |gateways| gateways[0].is_object()).await;
+    }
+    east.intend(json!([{"Name": "web", "Peer": "hub", "Action": "allow"}])).await;
+
+    hub.calls(VIA_OWN_GATEWAY, "/", "east 200").await;
+    hub.write(json!({"Kind": "proxy-defaults", "Name": "global", "MeshGateway": {"Mode": "local"}})).await;
+    hub.write(json!({"Kind": "service-resolver", "Name": "api", "Redirect": {"Service": "api", "Peer": "west"}})).await;
+    hub.calls(LOCAL, "/", "west 200").await;
+}

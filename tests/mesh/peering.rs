@@ -137,6 +137,33 @@ async fn peering_survives_the_quick_replacement_of_its_gateway() {
     west.api.until("/v1/catalog/service/api?peer=east", |instances| instances[0].is_object()).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn imports_have_consuls_peer_fields() {
+    let [east, west] = peered("http").await;
+    west.api.until("/v1/health/connect/api?peer=east", |instances| instances[0].is_object()).await;
+    let roots = east.api.get("/v1/connect/ca/roots").await;
+    let domain = roots["TrustDomain"].as_str().expect("a name");
+
+    let instance = west.api.get("/v1/health/connect/api?peer=east").await[0].take();
+    let meta = &instance["Service"]["Connect"]["PeerMeta"];
+    assert_eq!(meta["SNI"], json!([format!("api.default.default.west.external.{domain}")]), "{instance}");
+    assert_eq!(meta["SpiffeID"][0], format!("spiffe://{domain}/ns/default/dc/dc1/svc/api"));
+    assert_eq!((&meta["Protocol"], &instance["Service"]["Proxy"]["Config"]), (&json!("http"), &Value::Null));
+
+    for (path, pointer, expected) in [
+        ("health/connect/api", "/0/Node/PeerName", &json!("east")),
+        ("health/connect/api", "/0/Checks/0/PeerName", &json!("east")),
+        ("health/checks/api-sidecar-proxy", "/0/PeerName", &json!("east")),
+        ("catalog/nodes", "/0/PeerName", &json!("east")),
+        ("catalog/connect/api", "/0/ServiceConnect/PeerMeta", meta),
+        ("catalog/node-services/n1", "/Services/0/Connect/PeerMeta", meta),
+        ("catalog/node/n1", "/Services/api-sidecar-proxy-instance-0/Connect/PeerMeta", meta),
+    ] {
+        let rows = west.api.get(&format!("/v1/{path}?peer=east")).await;
+        assert_eq!(rows.pointer(pointer), Some(expected), "{path}: {rows}");
+    }
+}
+
 /// West's own `api` is down, and fails over to east and then to `next`.
 async fn failing_over_to_east(next: Value) -> [Cluster; 2] {
     let [east, west] = peered("http").await;

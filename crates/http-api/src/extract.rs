@@ -365,12 +365,16 @@ impl ReadContext {
 
     /// A JSON response with the query headers.
     pub(crate) fn respond<T: Serialize + ?Sized>(&self, meta: Meta, value: &T) -> HandlerResult {
-        Ok(meta.onto(self.json(value)?))
+        let Some(peer) = self.params.text("peer") else { return Ok(meta.onto(self.json(value)?)) };
+
+        let mut rows = serde_json::to_value(value).map_err(unwritable)?;
+        crate::imports::complete(&mut rows, &peer.to_ascii_lowercase());
+        Ok(meta.onto(self.json(&rows)?))
     }
 
     /// Like [`Self::respond`], for rows shared by many readers: they are serialized once.
     pub(crate) fn respond_shared<T: Serialize>(&self, meta: Meta, rows: &Rows<T>) -> HandlerResult {
-        if self.is_pretty() {
+        if self.is_pretty() || self.params.has("peer") {
             return self.respond(meta, &**rows);
         }
         let bytes = rows.written(|rows| json::to_bytes(rows, false)).map_err(unwritable)?;
@@ -469,7 +473,7 @@ pub(crate) fn mark_index(response: &mut Response, index: Index) {
     response.headers_mut().insert(X_CONSUL_INDEX, index.0.max(1).into());
 }
 
-fn unwritable(error: serde_json::Error) -> HttpError {
+pub(crate) fn unwritable(error: serde_json::Error) -> HttpError {
     HttpError(ApiError::failed(format!("failed to encode the response as JSON: {error}")))
 }
 

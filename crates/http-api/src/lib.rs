@@ -18,6 +18,7 @@ mod error;
 mod extract;
 mod filter_params;
 mod guard;
+mod imports;
 mod json;
 mod limits;
 mod params;

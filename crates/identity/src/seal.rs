@@ -46,6 +46,8 @@ pub struct SealKey {
     cipher: RandomizedNonceKey,
     lookup: hmac::Key,
     gossip: Zeroizing<String>,
+    /// The secret scalar of the key with which servers identify themselves to peers.
+    pub(crate) peering: Zeroizing<[u8; 32]>,
     id: String,
 }
 
@@ -88,6 +90,7 @@ impl SealKey {
             cipher: RandomizedNonceKey::new(&AES_256_GCM, cipher.as_slice()).map_err(|_| SealError::Cipher)?,
             lookup: hmac::Key::new(hmac::HMAC_SHA256, lookup.as_slice()),
             gossip: Zeroizing::new(STANDARD.encode(gossip.as_slice())),
+            peering: derive(raw, b"lictor peering server key v1")?,
             id: crate::pki::hex(&id[..8]),
         })
     }

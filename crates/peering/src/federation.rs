@@ -14,7 +14,7 @@ use crate::names::{DEFAULT, is_address, is_hostname};
 
 /// The node meta of a server that is behind gateways.
 pub const SERVER_META: &str = "lictor-behind-mesh-gateways";
-/// Marks an instance whose `wan` address is that of a mesh gateway.
+/// Marks an instance whose `wan` address is that of a mesh gateway. Further gateways have this tag with a number.
 pub const GATEWAY_TAG: &str = "mesh_gateway";
 /// The ID for which a gateway picks a server.
 pub const ANY_SERVER: u64 = 0;

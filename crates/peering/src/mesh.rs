@@ -12,6 +12,8 @@ use crate::{MeshAccess, TrustBundle};
 pub const WAN_TAG: &str = "wan";
 /// The tagged address at which a mesh gateway passes local calls on to peers. Only the built-in gateway has one.
 pub const EGRESS_TAG: &str = "egress";
+/// The key under which an imported proxy's `Config` has its [`MeshAccess`], until the HTTP API moves it to `Connect`.
+pub const PEER_META: &str = "PeerMeta";
 /// The gateways of one peer that a proxy uses.
 pub const GATEWAYS_MAX: usize = 64;
 
@@ -69,6 +71,9 @@ pub struct PeerService {
     /// The gateways to dial.
     #[n(2)]
     pub gateways: BTreeSet<Address>,
+    /// Why there is no gateway, for users.
+    #[n(3)]
+    pub missing: Option<String>,
 }
 
 /// The targets of an upstream's plan that are at peers, by [`target_key`].
@@ -81,6 +86,9 @@ pub struct PeerTarget {
     pub bundle: TrustBundle,
     /// SPIFFE IDs.
     pub identities: Vec<String>,
+    /// See [`PeerService::missing`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing: Option<String>,
 }
 
 /// What a target at `peer` has for a datacenter. No certificate of ours has it, so a proxy that lacks the
@@ -154,4 +162,7 @@ pub struct Exports {
     /// In lower case.
     #[n(1)]
     pub services: BTreeSet<String>,
+    /// Those that are exported by name, not only by the wildcard. Released servers send none.
+    #[n(2)]
+    pub named: Option<BTreeSet<String>>,
 }

@@ -94,7 +94,8 @@ pub struct Dialing {
     /// The name in its servers' certificates.
     #[n(1)]
     pub server_name: String,
-    /// The roots of those certificates, as PEM.
+    /// The roots of those certificates, and their public key if the peer has announced one, as PEM. A field of its own
+    /// would give released servers another state hash.
     #[n(2)]
     pub roots: Vec<String>,
     /// Its servers or mesh gateways.
@@ -109,6 +110,13 @@ pub struct Dialing {
     /// The token's secret, by which a repeated request is recognized.
     #[n(6)]
     pub spent: Option<SecretHash>,
+}
+
+impl Dialing {
+    /// Whether an entry of [`Self::roots`] is the servers' key.
+    pub fn is_server_key(pem: &str) -> bool {
+        pem.starts_with("-----BEGIN PUBLIC KEY-----")
+    }
 }
 
 /// The secrets that a dialer may present.

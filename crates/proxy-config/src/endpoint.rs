@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 const WEIGHT_MAX: u32 = 128;
 /// The tagged address that other datacenters dial.
 const WAN: &str = "wan";
+/// Begins the tags of the further mesh gateways through which another datacenter's instance is reached.
+const OTHER_GATEWAY: &str = "mesh_gateway_";
 /// Added to the priority of an [unheard](Endpoint::unheard_priority) endpoint. The type is released and can gain no
 /// field, and a released proxy ignores the priority of an unhealthy endpoint.
 const UNHEARD: u8 = 128;
@@ -76,8 +78,16 @@ pub fn endpoints<'a>(view: View<'_>, instances: impl IntoIterator<Item = &'a Che
     let mut known = BTreeMap::<(&str, u16), ((Health, u32), u8)>::new();
     for instance in instances {
         let found = (health(instance, view.only_passing), priority(instance, view.locality));
-        let best = known.entry(address(instance, instance.node.datacenter == view.datacenter)).or_insert(found);
-        *best = found.max(*best);
+        let is_near = instance.node.datacenter == view.datacenter;
+
+        let tagged = instance.service.tagged_addresses.iter();
+        let other_gateways = tagged.filter(|(tag, _)| !is_near && tag.starts_with(OTHER_GATEWAY));
+        let other_gateways = other_gateways.map(|(_, gateway)| (gateway.address.as_str(), gateway.port));
+
+        for address in other_gateways.chain([address(instance, is_near)]) {
+            let best = known.entry(address).or_insert(found);
+            *best = found.max(*best);
+        }
     }
     let known = known.into_iter();
     known

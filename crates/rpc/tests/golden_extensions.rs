@@ -179,11 +179,11 @@ fn peering_results_are_stable() {
     let caller = Caller { bundle: bundle(), intentions: vec![intention] };
 
     let access = MeshAccess { sni: "sni".into(), identities: vec!["spiffe://west".into()], protocol: "http".into() };
-    let service = PeerService { bundle: bundle(), access, gateways: addresses("gateway") };
+    let service = PeerService { bundle: bundle(), access, gateways: addresses("gateway"), missing: None };
 
     let subset = Subset { service: "db".into(), filter: "Service.Meta.v == 1".into(), only_passing: true };
     let routes = GatewayRoutes {
-        exports: [("west".into(), Exports { bundle: bundle(), services: ["db".into()].into() })].into(),
+        exports: [("west".into(), Exports { bundle: bundle(), services: ["db".into()].into(), named: None })].into(),
         servers: addresses("server"),
         egress: [("west.consul".into(), addresses("remote"))].into(),
         federation: Some(FederationRoutes {

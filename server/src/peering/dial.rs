@@ -24,13 +24,17 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::commands::SEAL_CONTEXT;
-use super::grpc::{CONTENT_TYPE, Call, FRAME_BUDGET, HEADER_BYTES_MAX, LINGER, Receiver, Sender, Status, WINDOW};
+use super::grpc::{
+    CONTENT_TYPE, Call, FRAME_BUDGET, HEADER_BYTES_MAX, LINGER, Receiver, SERVER_KEY, Sender, Status, WINDOW,
+};
 use crate::datacenter::ServerDatacenter;
 
 /// Timeout of connecting with TLS, and of the response to the first message.
 const STEP_LIMIT: Duration = Duration::from_secs(4);
 /// Timeout of the exchange of a secret. It is within the time for which a follower waits for its leader.
 const EXCHANGE_LIMIT: Duration = Duration::from_secs(5);
+/// A P-256 key has 178.
+const SERVER_KEY_BYTES_MAX: usize = 1024;
 
 pub(super) fn roots(pems: &[String]) -> Result<Roots, String> {
     Roots::from_pem(&pems.join("\n")).map_err(|error| format!("its roots are invalid: {error}"))
@@ -77,9 +81,8 @@ async fn call_any(
     first: &impl Message,
 ) -> Result<Call, Status> {
     let network = datacenter.peerings.network.get().ok_or_else(|| Status::unavailable("this server is starting"))?;
-    let roots = roots(&dialing.roots).map_err(Status::unavailable)?;
     let tls = TlsConnector::from(
-        Tls::new(Arc::clone(&datacenter.clock)).peering_client(&roots).map_err(Status::unavailable)?,
+        Tls::new(Arc::clone(&datacenter.clock)).peering_client(&dialing.roots).map_err(Status::unavailable)?,
     );
     let name = ServerName::try_from(dialing.server_name.clone()).map_err(Status::unavailable)?;
     let connect = |resolved: Result<SocketAddr, Status>| async {
@@ -151,5 +154,8 @@ pub(super) async fn call(
     }
     let (head, body) = response.await?.into_parts();
     Status::of(&head.headers).map_or(sent, Err)?;
-    Ok(Call { receiver: Receiver::new(body), sender, _connection: connection })
+
+    let server_key = head.headers.get(SERVER_KEY).and_then(|key| key.to_str().ok()).map(|key| key.replace('|', "\n"));
+    let server_key = server_key.filter(|pem| Dialing::is_server_key(pem) && pem.len() <= SERVER_KEY_BYTES_MAX);
+    Ok(Call { receiver: Receiver::new(body), sender, server_key, _connection: connection })
 }

@@ -18,6 +18,9 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 pub(super) const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
+/// The response header with the public key that the acceptor's servers will always have: PEM, with `|` for line breaks.
+/// Consul neither sends nor reads it.
+pub(super) const SERVER_KEY: &str = "lictor-server-key";
 /// The flow control window, which bounds what a peer can make us buffer.
 pub(super) const WINDOW: u32 = 256 * 1024;
 /// What h2 may spend on the overhead of unread frames. Its default would close a connection whose window is full of
@@ -91,6 +94,8 @@ impl From<ApiError> for Status {
 pub(super) struct Call {
     pub(super) receiver: Receiver,
     pub(super) sender: Sender,
+    /// The acceptor's [`SERVER_KEY`], as PEM.
+    pub(super) server_key: Option<String>,
     /// Dropping it closes the connection.
     pub(super) _connection: oneshot::Sender<()>,
 }

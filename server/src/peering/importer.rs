@@ -6,7 +6,7 @@ use std::time::Duration;
 use lictor_peering::import::{self, Rejection};
 use lictor_peering::limits::{IMPORTED_BYTES_MAX, ITEM_BYTES_MAX};
 use lictor_peering::wire::{ResourceType, Response};
-use lictor_peering::{Edit, Peering, names};
+use lictor_peering::{Dialing, Edit, Peering, names};
 use lictor_rpc::limits::offload;
 use lictor_state::Store;
 use lictor_types::ApiError;
@@ -91,13 +91,32 @@ async fn store_bundle(datacenter: &ServerDatacenter, link: &Link, value: &[u8]) 
     }
     let replace = |stored: &mut Peering| {
         if !stored.state.is_closed() {
-            stored.dialing.iter_mut().for_each(|dialing| dialing.roots.clone_from(&bundle.roots));
+            if let Some(dialing) = &mut stored.dialing {
+                let server_key = dialing.roots.pop_if(|pem| Dialing::is_server_key(pem));
+                dialing.roots = bundle.roots.iter().cloned().chain(server_key).collect();
+            }
             stored.bundle = Some(bundle.clone());
             stored.may_change_trust_domain = false;
         }
         Ok(())
     };
     Ok(datacenter.update_peering(&link.peering, &replace).await?)
+}
+
+/// Stores the key that the acceptor has announced on a new stream. Without one, only its roots identify it again.
+pub(super) async fn store_server_key(
+    datacenter: &ServerDatacenter,
+    link: &Link,
+    key: Option<&String>,
+) -> Result<(), ApiError> {
+    let replace = |stored: &mut Peering| {
+        if let Some(dialing) = &mut stored.dialing {
+            dialing.roots.retain(|pem| !Dialing::is_server_key(pem));
+            dialing.roots.extend(key.cloned());
+        }
+        Ok(())
+    };
+    datacenter.update_peering(&link.peering, &replace).await
 }
 
 async fn store_addresses(datacenter: &ServerDatacenter, link: &Link, value: &[u8]) -> Result<(), ImportError> {

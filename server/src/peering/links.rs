@@ -137,13 +137,17 @@ impl Link {
         self.observed.send_if_modified(|observed| observed.replace(state) != Some(state));
     }
 
-    /// Shows an error to users, and logs it unless it is the last one again.
-    pub(super) fn report(&self, error: String) {
+    /// Shows an error to users, and logs it unless it is the last one again. An empty one clears it.
+    pub(super) fn report(&self, error: &str) {
         let mut status = self.status.lock();
-        if status.last_error != error {
-            tracing::warn!(peer = self.peering.name, error, "peering stream error");
-            status.last_error = error;
+        if status.last_error == error {
+            return;
         }
+
+        if !error.is_empty() {
+            tracing::warn!(peer = self.peering.name, error, "peering stream error");
+        }
+        error.clone_into(&mut status.last_error);
     }
 
     /// Completes once a user has deleted the peering.
@@ -233,7 +237,7 @@ impl Link {
     }
 
     fn fail(&self, status: &Status) {
-        self.report(status.to_string());
+        self.report(&status.to_string());
         self.observe(PeeringState::Failing);
     }
 

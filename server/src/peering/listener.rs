@@ -22,7 +22,9 @@ use rustls::ServerConfig;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::grpc::{CONTENT_TYPE, Call, FRAME_BUDGET, HEADER_BYTES_MAX, LINGER, Receiver, Sender, Status, WINDOW};
+use super::grpc::{
+    CONTENT_TYPE, Call, FRAME_BUDGET, HEADER_BYTES_MAX, LINGER, Receiver, SERVER_KEY, Sender, Status, WINDOW,
+};
 use crate::datacenter::ServerDatacenter;
 
 /// How long a connection may take to authenticate.
@@ -86,7 +88,7 @@ impl Listener {
     fn issue(&self, ca: &CaRecord, server_name: &str) -> Result<Arc<ServerConfig>, Box<dyn std::error::Error>> {
         let ServerDatacenter { seal, settings, clock, rng, .. } = &*self.datacenter;
         let ca = crate::leader::ca::opened(ca, seal)?;
-        let (leaf, key) = ca.issue_for_peering(settings.datacenter.parse()?, server_name, clock.now(), &**rng)?;
+        let (leaf, key) = ca.issue_for_peering(settings.datacenter.parse()?, server_name, seal, clock.now(), &**rng)?;
         let chain = KeyedChain::from_pem(&leaf.chain_pem, &key)?;
         Ok(Tls::new(Arc::clone(clock)).https_server(&chain, None, &SpokenTls::default())?)
     }
@@ -138,7 +140,7 @@ impl Listener {
         let (request, body) = request.into_parts();
         let mut receiver = Receiver::new(body);
         let mut accept =
-            || response.send_response(head(HeaderMap::new()), false).map(|body| Sender { body, is_server: true });
+            |headers| response.send_response(head(headers), false).map(|body| Sender { body, is_server: true });
         match request.uri.path() {
             wire::EXCHANGE_SECRET => {
                 let SecretRequest { peer_id, secret } = receiver.opening().await?;
@@ -147,7 +149,7 @@ impl Listener {
                 let ExtendedOutcome::Secret(Credential { secret }) = outcome else {
                     return Err(unexpected_answer().into());
                 };
-                let mut sender = accept()?;
+                let mut sender = accept(HeaderMap::new())?;
                 sender.send(&SecretResponse { secret }).await?;
                 sender.finish(None);
                 Ok(None)
@@ -168,8 +170,13 @@ impl Listener {
                 let running =
                     links.wait_for(|links| links.get(&peer).is_some_and(|link| link.peering.id == open.peer_id));
                 let link = running.await.map(|links| Arc::clone(&links[&peer])).map_err(Status::unavailable)?;
+
+                let key = datacenter.seal.peering_public_key().map_err(Status::unavailable)?.replace('\n', "|");
+                let mut headers = HeaderMap::new();
+                headers.insert(SERVER_KEY, key.parse().map_err(Status::unavailable)?);
+
                 let (connection, closed) = oneshot::channel();
-                link.accept(Call { receiver, sender: accept()?, _connection: connection });
+                link.accept(Call { receiver, sender: accept(headers)?, server_key: None, _connection: connection });
                 Ok(Some(closed))
             }
             _ => Err(Status::new(code::UNIMPLEMENTED, "this server name serves only peering")),

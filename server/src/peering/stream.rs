@@ -13,6 +13,7 @@ use lictor_peering::framing::Frame;
 use lictor_peering::limits::{MESSAGE_BYTES_MAX, SERVICES_MAX};
 use lictor_peering::names::excerpt;
 use lictor_peering::wire::{self, Payload, Request, ResourceType, Response, StreamMessage, code};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -21,6 +22,7 @@ use super::exporter::Exporter;
 use super::grpc::{Call, LINGER, Receiver, SILENCE_LIMIT, Sender, Status};
 use super::importer::{self, ImportError};
 use super::links::Link;
+use super::rejections::Rejections;
 use crate::datacenter::ServerDatacenter;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
@@ -38,13 +40,24 @@ struct OpenStream<'a> {
     /// What the peer has subscribed to.
     subscriptions: watch::Sender<BTreeSet<ResourceType>>,
     acknowledgements: mpsc::Sender<Request>,
+    rejections: Mutex<Rejections>,
 }
 
 /// Serves a stream. `Ok` if either side has deleted the peering.
 pub(super) async fn run(datacenter: &ServerDatacenter, link: &Link, mut call: Call) -> Result<(), Status> {
-    link.status.lock().last_error.clear();
+    link.report("");
+    if link.peering.dialing.is_some() {
+        importer::store_server_key(datacenter, link, call.server_key.as_ref()).await?;
+    }
+
     let (acknowledgements, unsent) = mpsc::channel(ACKNOWLEDGEMENTS_MAX);
-    let stream = OpenStream { datacenter, link, subscriptions: watch::Sender::default(), acknowledgements };
+    let stream = OpenStream {
+        datacenter,
+        link,
+        subscriptions: watch::Sender::default(),
+        acknowledgements,
+        rejections: Mutex::default(),
+    };
     let writing = async {
         let error = stream.write(&mut call.sender, unsent).await;
         // The peer's last messages may say why.
@@ -100,37 +113,43 @@ impl OpenStream<'_> {
                     // The peer sends nothing twice, except on a new stream.
                     Err(ImportError::Write(error)) => return Err(error.into()),
                 },
-                Some(Payload::Request(Request { error: Some(error), .. })) => {
-                    link.report(format!("the peer rejected an export: {}", excerpt(&error.message)));
+                Some(Payload::Request(Request { nonce, error, .. })) if error.is_some() || !nonce.is_empty() => {
+                    let error = error.map(|error| format!("the peer rejected an export: {}", excerpt(&error.message)));
+                    self.record(|rejections| rejections.acknowledged(&nonce, error));
                 }
-                Some(Payload::Request(request)) if request.nonce.is_empty() => {
+                Some(Payload::Request(request)) => {
                     let kind = ResourceType::of_url(&request.type_url);
                     self.subscriptions.send_if_modified(|kinds| kind.is_some_and(|kind| kinds.insert(kind)));
                 }
                 Some(Payload::Heartbeat(())) => link.status.lock().last_heartbeat = Some(datacenter.now()),
                 Some(Payload::Terminated(())) => return Ok(()),
-                // An acknowledgement, or a message of a later version.
-                Some(Payload::Request(_) | Payload::Open(_)) | None => {}
+                // A message of a later version.
+                Some(Payload::Open(_)) | None => {}
             }
         }
     }
 
-    fn acknowledge(
-        &self,
-        Response { nonce, type_url, id, .. }: Response,
-        rejection: Option<String>,
-    ) -> Result<(), Status> {
-        if nonce.len().max(type_url.len()) > ECHOED_BYTES_MAX {
+    /// Changes the rejections, and shows the newest that remains.
+    fn record(&self, change: impl FnOnce(&mut Rejections)) {
+        let mut rejections = self.rejections.lock();
+        change(&mut rejections);
+        self.link.report(rejections.newest());
+    }
+
+    fn acknowledge(&self, response: Response, rejection: Option<String>) -> Result<(), Status> {
+        if response.nonce.len().max(response.type_url.len()) > ECHOED_BYTES_MAX {
             return Err(Status::new(
                 code::INVALID_ARGUMENT,
                 format!("a nonce or type has more than {ECHOED_BYTES_MAX} bytes"),
             ));
         }
-        let error = rejection.map(|cause| {
-            let message = excerpt(&format!("{id:.64}: {cause}"));
-            self.link.report(format!("rejected the peer's {message}"));
-            wire::Status { code: code::INVALID_ARGUMENT, message }
-        });
+
+        let message = rejection.map(|cause| excerpt(&format!("{:.64}: {cause}", response.id)));
+        let shown = message.as_ref().map(|message| format!("rejected the peer's {message}"));
+        self.record(|rejections| rejections.imported(&response, shown));
+
+        let Response { nonce, type_url, .. } = response;
+        let error = message.map(|message| wire::Status { code: code::INVALID_ARGUMENT, message });
         let queued = self.acknowledgements.try_send(Request { nonce, type_url, error, ..Request::default() });
         match queued {
             Err(mpsc::error::TrySendError::Full(_)) => Err(Status::unavailable("the peer does not read the stream")),
@@ -166,7 +185,9 @@ impl OpenStream<'_> {
                 Some(acknowledgement) = acknowledgements.recv() => Payload::Request(acknowledgement),
                 resource = exporter.next() => {
                     nonce += 1;
-                    Payload::Response(resource.into_response(nonce))
+                    let response = resource.into_response(nonce);
+                    self.record(|rejections| rejections.exported(&response));
+                    Payload::Response(response)
                 }
             };
             sender.send(&StreamMessage::from(payload)).await?;

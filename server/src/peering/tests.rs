@@ -172,6 +172,41 @@ async fn rejected_resource_leaves_the_last_good_value_and_the_stream() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rejection_is_shown_until_its_resource_is_accepted_or_unlisted() {
+    let acceptor = Acceptor::start().await;
+    let mut call = acceptor.peer().await;
+    let error = || acceptor.core.datacenter.peerings.streams()["east"].last_error.clone();
+    let invalid = |id: &str| Resource { id: id.into(), value: b"\x0a\x00".to_vec().into(), ..web(1) };
+
+    for id in ["api", "web"] {
+        assert_ne!(offer(&mut call, invalid(id)).await, "");
+    }
+    offer(&mut call, web(1)).await;
+    assert!(error().starts_with("rejected the peer's api"), "{}", error());
+    offer(&mut call, export::service_list(vec!["web".into()])).await;
+    assert_eq!(error(), "");
+
+    let subscription = wire::Request { type_url: wire::ResourceType::ServerAddresses.url(), ..Default::default() };
+    send(&mut call, Payload::Request(subscription.clone())).await.unwrap();
+    for rejection in [Some(wire::Status { code: code::INVALID_ARGUMENT, message: "too many".into() }), None] {
+        let is_rejected = rejection.is_some();
+        acceptor.core.datacenter.peerings.addresses.send_replace(vec![format!("{is_rejected}.test:8503")]);
+        let nonce = loop {
+            let Frame::Complete(message) = call.receiver.next(MESSAGE_BYTES_MAX).await.unwrap() else { panic!() };
+            if let Some(Payload::Response(response)) = StreamMessage::decode(message).unwrap().payload {
+                break response.nonce;
+            }
+        };
+
+        send(&mut call, Payload::Request(wire::Request { nonce, error: rejection, ..subscription.clone() }))
+            .await
+            .unwrap();
+        offer(&mut call, web(1)).await;
+        assert_eq!(error().contains("too many"), is_rejected, "{}", error());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn idle_peering_writes_nothing_and_a_silent_one_fails_with_its_imports_in_use() {
     let acceptor = Acceptor::start().await;
     let mut call = acceptor.peer().await;

@@ -18,6 +18,8 @@ use crate::datacenter::ServerDatacenter;
 
 /// Leaves room for the other tags within gossip's 512 bytes.
 const TAG_BYTES_MAX: usize = 260;
+/// Bounds the size of a response.
+const GATEWAYS_PER_INSTANCE: usize = 4;
 
 /// Lets the WAN pool reach servers behind gateways, and announces ours if `own` is behind them.
 pub(crate) fn start(datacenter: &Arc<ServerDatacenter>, dialer: Arc<WanDialer>, own: Member, tasks: &Tasks) {
@@ -98,7 +100,7 @@ fn lists_mesh_instances(query: &Query) -> bool {
     }
 }
 
-/// Spreads the gateways over the instances.
+/// Spreads the gateways over the instances. Each also lists others, because it may be the only healthy instance.
 fn set_wan_addresses(answer: &mut Answer, gateways: &BTreeSet<Address>) {
     let instances = match answer {
         _ if gateways.is_empty() => return,
@@ -106,9 +108,16 @@ fn set_wan_addresses(answer: &mut Answer, gateways: &BTreeSet<Address>) {
         Answer::PreparedQueryFound(result) if result.service.connect => &mut result.rows,
         _ => return,
     };
-    for (instance, (host, port)) in instances.iter_mut().zip(gateways.iter().cycle()) {
-        for tag in [WAN_TAG, GATEWAY_TAG] {
-            instance.service.tagged_addresses.insert(tag.into(), ServiceAddress { address: host.clone(), port: *port });
+
+    let gateways =
+        Vec::from_iter(gateways.iter().map(|(host, port)| ServiceAddress { address: host.clone(), port: *port }));
+    for (number, instance) in instances.iter_mut().enumerate() {
+        let tagged = &mut instance.service.tagged_addresses;
+        tagged.insert(WAN_TAG.into(), gateways[number % gateways.len()].clone());
+
+        for offset in 0..gateways.len().min(GATEWAYS_PER_INSTANCE) {
+            let tag = if offset == 0 { GATEWAY_TAG.to_owned() } else { format!("{GATEWAY_TAG}_{}", offset + 1) };
+            tagged.insert(tag, gateways[(number + offset) % gateways.len()].clone());
         }
     }
 }

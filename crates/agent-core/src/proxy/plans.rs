@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
-use lictor_peering::mesh::PeerTargets;
+use lictor_peering::mesh::{PeerTarget, PeerTargets};
 use lictor_proxy_config::guards::{GuardedPlan, Guards, Traffic};
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
@@ -34,6 +34,8 @@ use super::watcher::watch_query;
 
 /// How long a plan waits for the instances of all its targets. A failover datacenter may be unreachable.
 const TARGETS_TIMEOUT: Duration = Duration::from_secs(1);
+const FILTERED: &str = "upstream instances are filtered by ACLs: the token needs read on the service, on its \
+                        NAME-sidecar-proxy and on their nodes, and a login token is valid only in its own datacenter";
 
 /// A minimal registration for the proxy of `service`, for a proxy that has none or is not registered yet.
 pub fn registration(service: &ServiceName) -> NodeService {
@@ -144,11 +146,9 @@ impl PlanWatcher {
                 tracing::warn!(upstream = name, problem, "invalid discovery chain; keeping the previous routes");
             }
             let is_instances = |it: &Subscription| matches!(it, Subscription::Instances(_));
-            if state.reads.iter().any(|(topic, read)| is_instances(topic) && read.filtered_by_acls) {
-                tracing::warn!(
-                    upstream = name,
-                    "upstream instances are filtered by ACLs; login tokens are valid only in their own datacenter"
-                );
+            let is_filtered = state.reads.iter().any(|(topic, read)| is_instances(topic) && read.filtered_by_acls);
+            if is_filtered {
+                tracing::warn!(upstream = name, "{FILTERED}");
             }
             let Some(proxy) = state.completed() else { return };
             let trust_domain = state.roots().map(|roots| roots.trust_domain.as_str()).unwrap_or_default();
@@ -156,7 +156,11 @@ impl PlanWatcher {
             let of_peer = upstream.as_ref().and_then(|upstream| peers::direct_plan(state, &proxy, upstream));
             let of_chain =
                 || Some(peers::chain_plan(state, &proxy, here, state.upstream(&topic, upstream?, here, trust_domain)?));
-            if let Some((mut plan, peers)) = of_peer.or_else(of_chain) {
+            if let Some((mut plan, mut peers)) = of_peer.or_else(of_chain) {
+                if is_filtered {
+                    // The proxy may be another process, and a released plan can gain no field. No target has this key.
+                    peers.insert(String::new(), PeerTarget { missing: Some(FILTERED.into()), ..PeerTarget::default() });
+                }
                 if let Some(reason) = Guards::of(&proxy).denial(Traffic::Outbound) {
                     tracing::error!(upstream = name, reason, "denying all calls to the upstream");
                     plan.backends

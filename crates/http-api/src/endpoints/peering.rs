@@ -7,7 +7,7 @@ use http::StatusCode;
 use lictor_config::decode::{self, Names};
 use lictor_peering::names::DEFAULT;
 use lictor_peering::token::check_partition;
-use lictor_peering::{PeeringCommand, PeeringStatus, Verb};
+use lictor_peering::{Dialing, PeeringCommand, PeeringStatus, Verb};
 use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedCommand, ExtendedOutcome, ExtendedQuery};
 use lictor_types::{Credential, Timestamp, json};
 use serde::Deserialize;
@@ -119,6 +119,9 @@ fn shown(PeeringStatus { peering, imported, exported, stream }: &PeeringStatus) 
     let time = |time: Option<Timestamp>| time.map(Timestamp::to_rfc3339);
     let dialing = peering.dialing.as_ref();
     let partition = if peering.remote_datacenter.is_empty() { "" } else { DEFAULT };
+    let roots = dialing.map(|dialing| &dialing.roots).or(peering.bundle.as_ref().map(|bundle| &bundle.roots));
+    let roots = roots.map(|roots| Vec::from_iter(roots.iter().filter(|pem| !Dialing::is_server_key(pem))));
+
     let mut shown = json!({
         "ID": peering.id,
         "Name": peering.name,
@@ -127,7 +130,7 @@ fn shown(PeeringStatus { peering, imported, exported, stream }: &PeeringStatus) 
         "State": peering.state,
         "LastError": Some(&stream.last_error).filter(|it| !it.is_empty()),
         "PeerID": dialing.map(|it| &it.peer_id),
-        "PeerCAPems": dialing.map(|it| &it.roots).or(peering.bundle.as_ref().map(|it| &it.roots)),
+        "PeerCAPems": roots,
         "PeerServerName": dialing.map(|it| &it.server_name),
         "PeerServerAddresses": dialing.map(|it| &it.addresses),
         "StreamStatus": {

@@ -123,6 +123,12 @@ async fn execute(ctx: ReadContext, name: &str) -> HandlerResult {
         failovers: failover.as_ref().map_or(0, |it| it.asked),
         record: QueryMeta::of(&meta),
     };
+    if service.peer.is_empty() {
+        return ctx.respond(meta, &executed);
+    }
+
+    let mut executed = serde_json::to_value(executed).map_err(crate::extract::unwritable)?;
+    crate::imports::complete(&mut executed["Nodes"], &service.peer);
     ctx.respond(meta, &executed)
 }
 

@@ -6,10 +6,12 @@
 
 use std::sync::Arc;
 
-use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::version::{TLS12, TLS13};
@@ -91,11 +93,21 @@ impl Tls {
         Ok(Arc::new(config))
     }
 
-    /// For gRPC to a peer's servers, whose certificates have the dialled name under `roots`.
-    pub fn peering_client(&self, roots: &Roots) -> Result<Arc<ClientConfig>, TlsError> {
+    /// For gRPC to a peer's servers. Their certificates have the dialled name under a root in `anchors`, or a public key
+    /// in `anchors`. Each anchor is PEM.
+    pub fn peering_client(&self, anchors: &[String]) -> Result<Arc<ClientConfig>, TlsError> {
+        let anchors = anchors.join("\n");
+        let roots = Roots::from_pem(&anchors).map_err(|error| TlsError::General(error.to_string()))?;
+        let by_roots = WebPkiServerVerifier::builder_with_provider(roots.store(), provider()).build();
+        let verifier = PeerServerVerifier {
+            by_roots: by_roots.map_err(|error| TlsError::General(error.to_string()))?,
+            keys: SubjectPublicKeyInfoDer::pem_slice_iter(anchors.as_bytes()).flatten().collect(),
+        };
+
         let mut config = ClientConfig::builder_with_details(provider(), self.time())
             .with_protocol_versions(&[&TLS13, &TLS12])?
-            .with_root_certificates(roots.store())
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.resumption = Resumption::disabled();
@@ -191,6 +203,32 @@ impl ServerCertVerifier for TargetVerifier {
     verify_both_versions!();
 }
 
+#[derive(Debug)]
+struct PeerServerVerifier {
+    by_roots: Arc<WebPkiServerVerifier>,
+    keys: Vec<SubjectPublicKeyInfoDer<'static>>,
+}
+
+impl ServerCertVerifier for PeerServerVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, TlsError> {
+        // The handshake's signature proves that the server has this key, whatever root it has by now.
+        if self.keys.contains(&ParsedCertificate::try_from(end_entity)?.subject_public_key_info()) {
+            return Ok(ServerCertVerified::assertion());
+        }
+
+        self.by_roots.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+    }
+
+    verify_both_versions!();
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, SystemTime};
@@ -202,6 +240,31 @@ mod tests {
     use crate::mesh_ca::LEAF_LIFETIME;
     use crate::peers::unix_time;
     use crate::{MeshCa, SigningRequest};
+
+    #[test]
+    fn dialer_accepts_an_unknown_root_only_with_the_key_that_it_knows() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let rng = SeededRng::new(1);
+        let [known, unknown] =
+            [(); 2].map(|()| MeshCa::create("peer.consul".parse().unwrap(), "dc1", now, &rng).unwrap());
+        let [seal, other_seal] = [(); 2].map(|()| crate::SealKey::generate(&rng).unwrap());
+        let key = seal.peering_public_key().unwrap();
+        let roots = Roots::from_pem(known.root_pem()).unwrap().store();
+        let verifier = PeerServerVerifier {
+            by_roots: WebPkiServerVerifier::builder_with_provider(roots, provider()).build().unwrap(),
+            keys: vec![SubjectPublicKeyInfoDer::from_pem_slice(key.as_bytes()).unwrap()],
+        };
+
+        let accepts = |ca: &MeshCa, seal| {
+            let (leaf, _) = ca.issue_for_peering("dc1".parse().unwrap(), "server.test", seal, now, &rng).unwrap();
+            let chain = certificates(&leaf.chain_pem).unwrap();
+            let name = "server.test".try_into().unwrap();
+            verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], unix_time(now)).is_ok()
+        };
+
+        assert!(accepts(&known, &other_seal) && accepts(&unknown, &seal));
+        assert!(!accepts(&unknown, &other_seal));
+    }
 
     #[test]
     fn peers_roots_vouch_only_for_its_own_services() {

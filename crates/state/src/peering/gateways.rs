@@ -87,43 +87,55 @@ impl Store {
         if !rules.reads_imports(false) {
             return Err(ApiError::permission_denied("calling a peer requires 'service:write' on any service"));
         }
+
         let import = import_of(query);
         let mut index = self.highest_index(&[Table::Bundles]).max(self.imported_index(&query.peer, &import));
         let bundle = self.peering(&query.peer).and_then(|peering| peering.bundle.clone()).unwrap_or_default();
         let (access, mut gateways) = self.imported_gateways(&query.peer, &import, &bundle).unwrap_or_default();
-        if query.is_local_mode {
+
+        let mut missing = None;
+        if gateways.is_empty() {
+            missing = Some(self.missing_at_peer(query, &bundle));
+            index = index.max(self.imported_index(&query.peer, &query.service.to_ascii_lowercase()));
+            index = index.max(self.highest_index(&[Table::MeshGateways]));
+        } else if query.is_local_mode {
             index = index.max(self.mesh_gateways_index());
-            if !gateways.is_empty() {
+            // Where the server name leads our gateways to another peer, only the peer's own gateways can serve.
+            if self.egress_peer(&access.sni) == Some(&query.peer) {
                 gateways = addresses(self.mesh_gateways().iter(), EGRESS_TAG);
             }
+            if gateways.is_empty() {
+                missing = Some(format!(
+                    "calls to the peer {:?} have the mesh gateway mode local, and this datacenter has no built-in mesh \
+                     gateway",
+                    query.peer
+                ));
+            }
         }
+
         index = index.max(self.config_entries.index_of(ConfigKind::Mesh, "mesh", &self.indexes));
-        Ok((index, PeerService { bundle: self.with_tls_settings(&bundle, "Outgoing"), access, gateways }))
+        Ok((index, PeerService { bundle: self.with_tls_settings(&bundle, "Outgoing"), access, gateways, missing }))
     }
 
     /// The routes of our mesh gateways. They pass peers on to the servers only with a `server_port`.
     pub fn gateway_routes(&self, server_port: Option<u16>) -> (Index, GatewayRoutes) {
         let mut routes = GatewayRoutes { federation: self.federation_routes(), ..GatewayRoutes::default() };
-        let mut peerings: Vec<_> = self.peerings().collect();
-        // A peer that claims the names of an older one does not get its calls.
-        peerings.sort_by_key(|peering| peering.create_index);
-        for (peer, bundle) in peerings.into_iter().filter_map(|it| Some((it.name.as_str(), it.bundle.as_ref()?))) {
+        for (peer, bundle) in self.bundles_by_age() {
             let mut services: BTreeSet<String> =
                 self.exported_to(peer).iter().map(|it| it.to_ascii_lowercase()).collect();
-            if self.exports().any(|export| export == (WILDCARD, peer)) {
+            if self.exports().any(|export| export == (WILDCARD, peer.as_str())) {
                 // The routes do not follow plain instances, so a service counts as soon as it is in the mesh.
                 let in_mesh = self.virtual_addresses.rows().map(|row| row.service.to_ascii_lowercase());
                 services.extend(in_mesh.filter(|name| is_exportable(name)));
             }
-            routes
-                .exports
-                .insert(peer.to_owned(), Exports { bundle: self.with_tls_settings(bundle, "Incoming"), services });
-            // Every import of a peer lists the same gateways.
-            let import = self.import_names(peer).find(|import| import.ends_with(PROXY_SUFFIX));
-            if let Some((access, gateways)) = import.and_then(|import| self.imported_gateways(peer, import, bundle))
-                && let Some(name) = ExportedName::parse(&access.sni)
-            {
-                routes.egress.entry(name.suffix()).or_insert(gateways);
+
+            let named = self.exports().filter(|(_, to)| to == peer).map(|(service, _)| service.to_ascii_lowercase());
+            let named = Some(named.filter(|service| is_exportable(service)).collect());
+            let bundle_of_callers = self.with_tls_settings(bundle, "Incoming");
+            routes.exports.insert(peer.clone(), Exports { bundle: bundle_of_callers, services, named });
+
+            if let Some((suffix, gateways)) = self.egress_route(peer, bundle) {
+                routes.egress.entry(suffix).or_insert(gateways);
             }
         }
         if let Some(port) = server_port {
@@ -154,6 +166,54 @@ impl Store {
         of_gateways.fold(of_removals, Index::max)
     }
 
+    /// A peer that claims the names of an older one does not get its calls.
+    fn bundles_by_age(&self) -> impl Iterator<Item = (&String, &TrustBundle)> {
+        let mut peerings: Vec<_> = self.peerings().collect();
+        peerings.sort_by_key(|peering| peering.create_index);
+
+        peerings.into_iter().filter_map(|peering| Some((&peering.name, peering.bundle.as_ref()?)))
+    }
+
+    /// The suffix of a peer's server names, and its gateways.
+    fn egress_route(&self, peer: &str, bundle: &TrustBundle) -> Option<(String, BTreeSet<Address>)> {
+        // Every import of a peer lists the same gateways.
+        let import = self.import_names(peer).find(|import| import.ends_with(PROXY_SUFFIX))?;
+        let (access, gateways) = self.imported_gateways(peer, import, bundle)?;
+
+        Some((ExportedName::parse(&access.sni)?.suffix(), gateways))
+    }
+
+    /// The peer to which our gateways pass `server_name`. Federated datacenters that use one name for us share theirs.
+    fn egress_peer(&self, server_name: &str) -> Option<&String> {
+        let name = ExportedName::parse(server_name)?;
+        let has_suffix = |(peer, bundle): &(&String, &TrustBundle)| {
+            bundle.trust_domain == name.trust_domain
+                && self.egress_route(peer, bundle).is_some_and(|(suffix, _)| suffix == name.suffix())
+        };
+
+        self.bundles_by_age().find(has_suffix).map(|(peer, _)| peer)
+    }
+
+    /// Why the service has no gateway of its peer.
+    fn missing_at_peer(
+        &self,
+        PeerServiceQuery { peer, service, .. }: &PeerServiceQuery,
+        bundle: &TrustBundle,
+    ) -> String {
+        if bundle.roots.is_empty() {
+            return format!("there is no established peering named {peer:?}; see `lictor peering list`");
+        }
+
+        let has_instances = self.imported_instances(peer, &service.to_ascii_lowercase()).next().is_some();
+        let has_gateways = self.egress_route(peer, bundle).is_some();
+        match (has_instances, has_gateways) {
+            (true, true) => format!("the peer {peer:?} exports {service:?}, but that service is not in its mesh"),
+            (true, false) => format!("the peer {peer:?} has no mesh gateway, or {service:?} is not in its mesh"),
+            (false, true) => format!("the peer {peer:?} does not export {service:?}, or has no instance of it"),
+            (false, false) => format!("the peer {peer:?} does not export {service:?}, or has no mesh gateway"),
+        }
+    }
+
     fn imported_gateways(
         &self,
         peer: &str,
@@ -174,10 +234,16 @@ impl Store {
 impl Published {
     /// Watches [`Store::peer_service`].
     pub fn watch_peer_service(&self, query: &PeerServiceQuery) -> Watch {
-        let import = import_key(&query.peer, &import_of(query));
-        let keys = [(Table::Imports, &*import), (Table::Bundles, &query.peer), (Table::MeshGateways, "")];
-        let keys = keys.map(|(table, key)| WatchKey::new(table, key, false));
-        self.watch_keys(keys.into_iter().chain([crate::dependencies::entry(ConfigKind::Mesh, "mesh")]))
+        let imports = [import_of(query), query.service.to_ascii_lowercase()];
+        let imports = imports.map(|import| WatchKey::new(Table::Imports, &import_key(&query.peer, &import), false));
+
+        // In the mode `local`, the result also depends on our gateways and on the names of other peers.
+        let peer = if query.is_local_mode { "" } else { &query.peer };
+        let of_peers =
+            [Table::Bundles, Table::MeshGateways].map(|table| WatchKey::new(table, peer, query.is_local_mode));
+
+        let keys = imports.into_iter().chain(of_peers);
+        self.watch_keys(keys.chain([crate::dependencies::entry(ConfigKind::Mesh, "mesh")]))
     }
 
     /// Watches [`Store::gateway_routes`].

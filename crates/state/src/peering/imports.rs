@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_filter::rows;
+use lictor_peering::mesh::PEER_META;
 use lictor_peering::names::PROXY_SUFFIX;
-use lictor_peering::{Instance, Usage};
+use lictor_peering::{Instance, MeshAccess, Usage};
 use lictor_types::query::ServiceQuery;
 use lictor_types::service::NodeServices;
 use lictor_types::{Answer, ApiError, CheckServiceNode, CheckStatus, Index, Query, ServiceNode};
+use serde_json::{Map, json};
 
 use crate::access::Authorized;
 use crate::changes::Table;
@@ -150,6 +152,11 @@ fn shown(peer: &str, index: Index, instance: &Instance) -> CheckServiceNode {
     peer.clone_into(&mut entry.service.peer_name);
     entry.service.modify_index = index;
     entry.node.modify_index = index;
+
+    if let Some(MeshAccess { sni, identities, protocol }) = &instance.mesh {
+        let meta = json!({"SNI": [sni], "SpiffeID": identities, "Protocol": protocol});
+        entry.service.proxy.config = Map::from_iter([(PEER_META.to_owned(), meta)]).into();
+    }
     entry
 }
 

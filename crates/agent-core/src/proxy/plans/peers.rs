@@ -90,7 +90,9 @@ fn with_gateways(state: &ProxyState, mut plan: UpstreamPlan) -> (UpstreamPlan, P
         let Some(service) = state.peer_services.get(&Subscription::Instances(key.clone())) else { continue };
         target.sni.clone_from(&service.access.sni);
         target.endpoints = Some(service.gateways.iter().cloned().map(Endpoint::at).collect());
-        peers.insert(key, PeerTarget { bundle: service.bundle.clone(), identities: service.access.identities.clone() });
+
+        let identities = service.access.identities.clone();
+        peers.insert(key, PeerTarget { bundle: service.bundle.clone(), identities, missing: service.missing.clone() });
     }
     (plan, peers)
 }
