@@ -7,7 +7,7 @@ use lictor_tests::process::{START_LIMIT, lictor};
 use lictor_tests::{http, tools};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, LOCAL};
+use crate::cluster::{Cluster, LOCAL, application};
 
 fn migrate(old: &Cluster, new: &Cluster, flags: &str) -> Result<String, String> {
     let line =
@@ -44,6 +44,77 @@ async fn service_moves_and_returns_under_load() {
         }
         old.calls(LOCAL, "/", "old 200").await;
         resources_are_left_to_the_user(&old, &new, sources).await;
+    }
+}
+
+/// Two meshes with gateways, in which `api` speaks HTTP and has no instance in the new one.
+async fn before_migration() -> [Cluster; 2] {
+    let start = |name| Cluster::start(name, &["-grpc-tls-port=8503"], ("DestinationPeer", "unused"));
+    let (mut old, mut new) = tokio::join!(start("old"), start("new"));
+    tokio::join!(old.start_gateway(8443), new.start_gateway(8443));
+
+    old.write(json!({"Kind": "service-defaults", "Name": "api", "Protocol": "http"})).await;
+    old.intend(json!([{"Name": "web", "Action": "allow"}])).await;
+    new.set_api_down(true).await;
+    [old, new]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plan_stops_for_each_path_that_cannot_cross_until_it_is_skipped() {
+    let [old, new] = before_migration().await;
+    let route = json!({"Match": {"HTTP": {"PathPrefix": "/beta/"}}, "Destination": {"PrefixRewrite": "/"}});
+    old.write(json!({"Kind": "service-router", "Name": "api", "Routes": [route]})).await;
+    old.write(json!({"Kind": "service-defaults", "Name": "db", "TransparentProxy": {"DialedDirectly": true}})).await;
+    old.write(
+        json!({"Kind": "service-defaults", "Name": "bank", "Destination": {"Addresses": ["bank.test"], "Port": 443}}),
+    )
+    .await;
+    old.api.ok("POST /v1/peering/token", json!({"PeerName": "north"})).await;
+    let upstream = json!({"DestinationType": "prepared_query", "DestinationName": "nearest", "LocalBindPort": 1});
+    for service in [
+        json!({"Service": "legacy", "Port": 1, "Connect": {"Native": true}}),
+        json!({"Service": "job-proxy", "Kind": "connect-proxy", "Port": 1,
+            "Proxy": {"DestinationServiceName": "job", "Upstreams": [upstream]}}),
+    ] {
+        old.api
+            .ok("PUT /v1/catalog/register", json!({"Node": "other", "Address": "127.0.0.1", "Service": service}))
+            .await;
+    }
+
+    let output = migrate(&old, &new, "-yes").expect_err("calls would break");
+    assert!(output.contains("service-router api: both sides would apply its PrefixRewrite"), "{output}");
+    let names = ["api", "db", "bank", "north", "legacy", "nearest"];
+    assert!(names.iter().all(|name| output.contains(&format!("-skip={name}\n"))), "{output}");
+    assert_eq!(new.api.get("/v1/config/service-router").await, json!([]));
+
+    let output = migrate(&old, &new, &format!("-yes -skip={}", names.join(","))).expect("the user accepts that");
+    assert!(output.contains("no call crosses for api, db"), "{output}");
+    new.calls(LOCAL, "/beta/x", " 503").await;
+    assert_eq!(new.api.send("GET /v1/config/service-resolver/api", Value::Null).await.status, 404);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn moved_caller_reaches_a_service_behind_a_terminating_gateway() {
+    for protocol in ["http", "tcp"] {
+        let [mut old, new] = before_migration().await;
+        let host = old.agent.address.clone();
+        let service = json!({"Service": "pay", "Port": application(&host, "pay").await});
+        old.api.ok("PUT /v1/catalog/register", json!({"Node": "outside", "Address": host, "Service": service})).await;
+        for entry in [
+            json!({"Kind": "service-defaults", "Name": "pay", "Protocol": protocol}),
+            json!({"Kind": "service-defaults", "Name": "api", "Protocol": protocol}),
+            json!({"Kind": "service-intentions", "Name": "pay", "Sources": [{"Name": "web", "Action": "allow"}]}),
+            json!({"Kind": "terminating-gateway", "Name": "exit", "Services": [{"Name": "pay"}]}),
+            json!({"Kind": "service-resolver", "Name": "api", "Redirect": {"Service": "pay"}}),
+        ] {
+            old.write(entry).await;
+        }
+        old.connect(&format!("gateway -kind=terminating -service=exit -address={host}:9443 -register"));
+        old.calls(LOCAL, "/", "pay 200").await;
+
+        migrate(&old, &new, "-yes").expect("the plan is carried out");
+
+        new.calls(LOCAL, "/", "pay 200").await;
     }
 }
 

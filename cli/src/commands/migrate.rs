@@ -1,5 +1,6 @@
 //! `lictor migrate`: the move from Consul and consul-k8s.
 
+mod paths;
 mod peer;
 mod plan;
 mod resource;
@@ -25,7 +26,7 @@ pub(crate) enum MigrateCommand {
     /// Prints a values file that includes the ConsulDatacenter. Its comments name each key without a replacement. Exits
     /// with 2 if one is refused or unsupported.
     Values(ValuesFlags),
-    /// Peer with a running Consul, so that services can move one at a time
+    /// Peer with a running Consul, so that services can move one at a time (experimental)
     ///
     /// Prints its plan, and changes nothing without -yes. Exits with 2 if you must do something first.
     Peer(Box<peer::PeerFlags>),

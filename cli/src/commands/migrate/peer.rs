@@ -10,8 +10,8 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::plan::{self, EXPORTS, Entries, KINDS, PEER, RESOLVER};
-use super::resource;
 use super::side::{CONSUL, Side};
+use super::{paths, resource};
 use crate::api::{Api, ApiFlags};
 use crate::input::text_field;
 use crate::output::{Failure, Output};
@@ -34,6 +34,9 @@ pub(crate) struct PeerFlags {
     /// Where Lictor's servers reach Consul's gRPC TLS port, if not at the addresses that it advertises.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     consul_grpc_addr: Vec<String>,
+    /// Go on although calls of these services, queries, peers or datacenters cannot cross. Repeat it on every run.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    skip: Vec<String>,
     /// Remove the peering, and all that names it.
     #[arg(long)]
     undo: bool,
@@ -71,7 +74,11 @@ pub(super) async fn run(flags: PeerFlags) -> Result<Output, Failure> {
     if is_active.contains(&true) && peerings[0]["ID"] != peerings[1]["PeerID"] {
         return Err(Failure::new(format!("The peering {PEER:?} is active with another cluster: check both addresses")));
     }
-    let plan = if flags.undo { Plan::undo(consul, lictor, flags.force) } else { Plan::new(consul, lictor).await? };
+    let plan = if flags.undo {
+        Plan::undo(consul, lictor, flags.force)
+    } else {
+        Plan::new(consul, lictor, &flags.skip).await?
+    };
     if !plan.problems.is_empty() || !plan.commands.is_empty() {
         let heading = "Nothing was changed. Do the following, and run this command again:".to_owned();
         let todo = if plan.problems.is_empty() { plan.commands } else { plan.problems };
@@ -109,14 +116,23 @@ pub(super) async fn run(flags: PeerFlags) -> Result<Output, Failure> {
     applied.await.map_err(|error| {
         Failure::new(format!("{error}\nThe earlier changes remain. Run this command again to continue."))
     })?;
-    lines.push(if flags.undo { "The two meshes are separate." } else { "Services can now move in any order." }.into());
+
+    lines.push(if flags.undo {
+        "The two meshes are separate.".to_owned()
+    } else if flags.skip.is_empty() {
+        "Services can now move in any order.".to_owned()
+    } else {
+        format!("Services can now move, but no call crosses for {}.", flags.skip.join(", "))
+    });
     Ok(Output::lines(lines))
 }
 
 impl<'a> Plan<'a> {
-    async fn new(consul: &'a Side, lictor: &'a Side) -> Result<Self, Failure> {
+    async fn new(consul: &'a Side, lictor: &'a Side, skipped: &[String]) -> Result<Self, Failure> {
         let mut plan = Self { problems: obstacles(consul, lictor).await?, ..Self::default() };
-        let services = consul.services.keys().chain(lictor.services.keys()).collect();
+        let services = consul.services.keys().chain(lictor.services.keys());
+        let services = services.filter(|service| !skipped.contains(service)).collect();
+
         // A service that moves needs its protocol, its routes and its intentions.
         let mut with_copies = lictor.entries.clone();
         for (key, entry) in
@@ -128,9 +144,17 @@ impl<'a> Plan<'a> {
             }
             with_copies.insert(key.clone(), entry.clone());
         }
+
+        let mut broken = paths::outside_chains(consul, lictor);
         for (side, entries) in [(consul, &consul.entries), (lictor, &with_copies)] {
+            broken.extend(paths::of_chains(entries, &services));
             let desired = plan::connected(entries, &services, &mut plan.problems);
             plan.compare(side, &desired, [lictor, consul]);
+        }
+
+        for path in broken.iter().filter(|path| !skipped.contains(&path.name)) {
+            plan.problems
+                .insert(format!("{}, or accept that its calls do not cross with -skip={}", path.cause, path.name));
         }
         Ok(plan)
     }
@@ -193,7 +217,8 @@ async fn obstacles(consul: &Side, lictor: &Side) -> Result<BTreeSet<String>, Fai
     let mut trust_domains = BTreeSet::new();
     let mut defaults = BTreeSet::new();
     for side in [consul, lictor] {
-        let gateways = side.instances(r#"ServiceKind == "mesh-gateway""#).await?;
+        let gateways =
+            Vec::from_iter(side.mesh_instances.iter().filter(|instance| instance["ServiceKind"] == "mesh-gateway"));
         if gateways.is_empty() {
             problems.insert(format!("Run a mesh gateway in {}", side.name));
         }

@@ -12,17 +12,11 @@ pub(super) const PEER: &str = "migration";
 pub(super) const INTENTIONS: &str = "service-intentions";
 pub(super) const EXPORTS: &str = "exported-services";
 pub(super) const RESOLVER: &str = "service-resolver";
+pub(super) const SPLITTER: &str = "service-splitter";
+pub(super) const ROUTER: &str = "service-router";
 /// In the order of writing: protocols before their rules, and denies before exports.
-pub(super) const KINDS: [&str; 8] = [
-    "proxy-defaults",
-    "service-defaults",
-    "jwt-provider",
-    INTENTIONS,
-    EXPORTS,
-    RESOLVER,
-    "service-splitter",
-    "service-router",
-];
+pub(super) const KINDS: [&str; 8] =
+    ["proxy-defaults", "service-defaults", "jwt-provider", INTENTIONS, EXPORTS, RESOLVER, SPLITTER, ROUTER];
 
 /// By kind and name.
 pub(super) type Entries = BTreeMap<(&'static str, String), Value>;

@@ -1,6 +1,6 @@
 //! One of the two meshes of a migration, through its HTTP API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_client::{Client, ClientError, encode_id};
 use serde::de::DeserializeOwned;
@@ -18,14 +18,27 @@ pub(super) struct Side {
     pub(super) client: Client,
     pub(super) entries: Entries,
     indexes: BTreeMap<(&'static str, String), String>,
-    /// The mesh services that have an instance, each with its Kubernetes namespace if it has one.
+    /// The mesh services that have an instance or a terminating gateway, each with its Kubernetes namespace if any.
     pub(super) services: BTreeMap<String, String>,
+    /// The sidecars, Connect-native instances and gateways.
+    pub(super) mesh_instances: Vec<Value>,
+    pub(super) peers: Vec<String>,
+    pub(super) other_datacenters: Vec<String>,
 }
 
 impl Side {
     pub(super) async fn read(name: &'static str, client: Client) -> Result<Self, Failure> {
-        let mut side =
-            Self { name, client, entries: Entries::new(), indexes: BTreeMap::new(), services: BTreeMap::new() };
+        let mut side = Self {
+            name,
+            client,
+            entries: Entries::new(),
+            indexes: BTreeMap::new(),
+            services: BTreeMap::new(),
+            mesh_instances: Vec::new(),
+            peers: Vec::new(),
+            other_datacenters: Vec::new(),
+        };
+
         if let Err(error @ ClientError::Status { .. }) = side.client.get_bytes("/v1/peerings", &[]).await {
             let needs = "it needs Consul 1.16 or later or Lictor 0.4.0, peering.enabled, and a management token";
             return Err(Failure::new(format!("Error listing the peerings of {name} ({needs}): {error}")));
@@ -37,12 +50,53 @@ impl Side {
                 side.entries.insert(key, writable(entry));
             }
         }
-        for instance in side.instances(r#"ServiceKind == "connect-proxy" or ServiceConnect.Native == true"#).await? {
-            let destination = instance["ServiceProxy"]["DestinationServiceName"].as_str().filter(|it| !it.is_empty());
-            let service = destination.unwrap_or(text_field(&instance, "ServiceName"));
-            side.services.insert(service.to_owned(), text_field(&instance["ServiceMeta"], "k8s-namespace").to_owned());
-        }
+
+        side.mesh_instances = side.instances(r#"ServiceKind != "" or ServiceConnect.Native == true"#).await?;
+        side.services = side.mesh_services().await?;
+
+        let peerings: Option<Vec<Value>> = side.get("/v1/peerings", &[]).await?;
+        side.peers = peerings.iter().flatten().map(|peering| text_field(peering, "Name").to_owned()).collect();
+
+        // The nearest comes first, which is its own.
+        let datacenters: Vec<String> = side.get("/v1/catalog/datacenters", &[]).await?;
+        side.other_datacenters = datacenters.into_iter().skip(1).collect();
+
         Ok(side)
+    }
+
+    async fn mesh_services(&self) -> Result<BTreeMap<String, String>, Failure> {
+        let mut services = BTreeMap::new();
+        let mut gateways = BTreeSet::new();
+
+        for instance in &self.mesh_instances {
+            let name = text_field(instance, "ServiceName");
+            let service = match text_field(instance, "ServiceKind") {
+                "connect-proxy" => text_field(&instance["ServiceProxy"], "DestinationServiceName"),
+                "terminating-gateway" => {
+                    gateways.insert(name);
+                    continue;
+                }
+                _ if instance["ServiceConnect"]["Native"] == true => name,
+                _ => continue,
+            };
+            services.insert(service.to_owned(), text_field(&instance["ServiceMeta"], "k8s-namespace").to_owned());
+        }
+
+        for gateway in gateways {
+            let links: Option<Vec<Value>> =
+                self.get(&format!("/v1/catalog/gateway-services/{}", encode_id(gateway)), &[]).await?;
+
+            for link in links.iter().flatten() {
+                let service = text_field(&link["Service"], "Name");
+                let defaults = self.entries.get(&("service-defaults", service.to_owned()));
+                // A destination is an address, which no peer can import.
+                if service != "*" && !defaults.is_some_and(|defaults| defaults["Destination"].is_object()) {
+                    services.entry(service.to_owned()).or_default();
+                }
+            }
+        }
+
+        Ok(services)
     }
 
     /// Fails for a partial result, which could lack a deny.
@@ -62,7 +116,7 @@ impl Side {
         Ok(result)
     }
 
-    pub(super) async fn instances(&self, filter: &str) -> Result<Vec<Value>, Failure> {
+    async fn instances(&self, filter: &str) -> Result<Vec<Value>, Failure> {
         let mut instances = Vec::new();
         let query = [("filter", filter)];
         for name in self.get::<BTreeMap<String, Value>>("/v1/catalog/services", &query).await?.keys() {

@@ -1,0 +1,207 @@
+//! The paths by which calls reach a service today, and that would fail or go wrong across the peering. Pure.
+//!
+//! A call that fails over has passed its chain on the caller's side. The other side's gateway learns only the final
+//! service, and applies that service's chain again.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::plan::{Entries, PEER, RESOLVER, ROUTER, SPLITTER};
+use super::side::Side;
+use crate::input::text_field;
+
+/// What a route or a split must do only once.
+const ONCE: [&str; 7] = [
+    "PrefixRewrite",
+    "RequestHeaders",
+    "ResponseHeaders",
+    "NumRetries",
+    "RetryOn",
+    "RetryOnConnectFailure",
+    "RetryOnStatusCodes",
+];
+
+/// A path that cannot cross.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BrokenPath {
+    /// The name with which `-skip` accepts it. A skipped service gets no failover.
+    pub(super) name: String,
+    pub(super) cause: String,
+}
+
+impl BrokenPath {
+    fn new(name: &str, cause: String) -> Self {
+        Self { name: name.to_owned(), cause }
+    }
+}
+
+/// The routers, splitters and redirects that would give another result for a call to one of `services` that crosses.
+pub(super) fn of_chains(entries: &Entries, services: &BTreeSet<&String>) -> Vec<BrokenPath> {
+    let mut broken = Vec::new();
+    for ((kind, name), entry) in entries {
+        let destinations = destinations(kind, entry);
+        for destination in &destinations {
+            let service =
+                Some(text_field(destination, "Service")).filter(|service| !service.is_empty()).unwrap_or(name);
+            if !services.contains(&service.to_owned()) {
+                continue;
+            }
+
+            let cause = if service != name {
+                lost_on_arrival(entries, kind, service, destination)
+            } else if *kind == SPLITTER && destinations.len() > 1 {
+                Some("both sides would draw a split: give one split the weight 100".to_owned())
+            } else {
+                let repeated = ONCE.iter().find(|field| is_set(&destination[field]));
+                repeated.map(|field| format!("both sides would apply its {field}: remove that"))
+            };
+            broken.extend(cause.map(|cause| BrokenPath::new(service, format!("{kind} {name}: {cause}"))));
+        }
+    }
+    broken
+}
+
+/// Where an entry sends calls within its datacenter.
+fn destinations<'a>(kind: &str, entry: &'a Value) -> Vec<&'a Value> {
+    let rows = |field: &str| entry[field].as_array().into_iter().flatten();
+    let redirect = &entry["Redirect"];
+
+    match kind {
+        ROUTER => rows("Routes").map(|route| &route["Destination"]).collect(),
+        SPLITTER => rows("Splits").filter(|split| is_set(&split["Weight"])).collect(),
+        RESOLVER if redirect.is_object() && !is_set(&redirect["Peer"]) => vec![redirect],
+        _ => Vec::new(),
+    }
+}
+
+/// Why the other side would not deliver a call as an entry of `kind`, which is not of `service`, has decided.
+fn lost_on_arrival(entries: &Entries, kind: &str, service: &str, destination: &Value) -> Option<String> {
+    let subset = text_field(destination, "ServiceSubset");
+    if !subset.is_empty() {
+        return Some(format!("the other side would not learn the subset {subset} of {service}: name only the service"));
+    }
+
+    // A call enters another service's chain below its router, and a redirect enters it below its splitter too.
+    let bypassed: &[&'static str] = if kind == RESOLVER { &[ROUTER, SPLITTER] } else { &[ROUTER] };
+    let applied = bypassed.iter().find(|kind| entries.contains_key(&(**kind, service.to_owned())))?;
+    Some(format!("its calls bypass the {applied} of {service}, which the other side would apply: remove either"))
+}
+
+/// The calls in Consul's mesh that use no resolver, or that involve a third cluster.
+pub(super) fn outside_chains(consul: &Side, lictor: &Side) -> Vec<BrokenPath> {
+    let mut broken = Vec::new();
+
+    for instance in &consul.mesh_instances {
+        let name = text_field(instance, "ServiceName");
+        let proxy = &instance["ServiceProxy"];
+        if instance["ServiceConnect"]["Native"] == true {
+            let cause = format!("{name} is Connect-native, so it neither calls nor trusts a peer: give it a sidecar");
+            broken.push(BrokenPath::new(name, cause));
+        }
+        if instance["ServiceKind"] == "api-gateway" {
+            let cause =
+                format!("the routes of the API gateway {name} are not copied, and may not fail over: move it last");
+            broken.push(BrokenPath::new(name, cause));
+        }
+        broken.extend(dialed_directly(text_field(proxy, "DestinationServiceName"), proxy));
+
+        for upstream in proxy["Upstreams"].as_array().into_iter().flatten() {
+            if upstream["DestinationType"] == "prepared_query" {
+                let query = text_field(upstream, "DestinationName");
+                let cause = format!("{name} calls the prepared query {query}, which is not copied: call its service");
+                broken.push(BrokenPath::new(query, cause));
+            }
+        }
+    }
+
+    for ((_, name), defaults) in &consul.entries {
+        broken.extend(dialed_directly(name, defaults));
+        if defaults["Destination"].is_object() {
+            let cause =
+                format!("the destination {name} cannot be exported: link it to a terminating gateway of Lictor too");
+            broken.push(BrokenPath::new(name, cause));
+        }
+    }
+
+    for peer in consul.peers.iter().filter(|peer| *peer != PEER && !lictor.peers.contains(peer)) {
+        let cause = format!("calls to and from Consul's peer {peer} do not follow a service: peer Lictor with it too");
+        broken.push(BrokenPath::new(peer, cause));
+    }
+    for datacenter in &consul.other_datacenters {
+        let cause =
+            format!("calls to and from the datacenter {datacenter} do not follow a service: leave theirs in Consul");
+        broken.push(BrokenPath::new(datacenter, cause));
+    }
+
+    broken
+}
+
+/// `settings` are a proxy's, or defaults.
+fn dialed_directly(name: &str, settings: &Value) -> Option<BrokenPath> {
+    if settings["TransparentProxy"]["DialedDirectly"] != true {
+        return None;
+    }
+
+    Some(BrokenPath::new(name, format!("{name} has DialedDirectly, and no call to an instance's address crosses")))
+}
+
+/// Consul returns some fields with their zero value.
+fn is_set(field: &Value) -> bool {
+    match field {
+        Value::Null => false,
+        Value::Bool(is_on) => *is_on,
+        Value::Number(number) => number.as_f64() != Some(0.0),
+        Value::String(text) => !text.is_empty(),
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(fields) => fields.values().any(is_set),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn chain_stops_the_plan_only_if_crossing_changes_its_result() {
+        let router = |name, destination: Value| (ROUTER, name, json!({"Routes": [{"Destination": destination}]}));
+        let splitter = |name, weight: u8| {
+            (SPLITTER, name, json!({"Splits": [{"Weight": weight, "ServiceSubset": "v1"}, {"Weight": 100 - weight}]}))
+        };
+        let redirect = |redirect: Value| (RESOLVER, "old", json!({"Redirect": redirect}));
+        let to_api = json!({"Service": "api", "PrefixRewrite": "/"});
+
+        for (entries, expected) in [
+            (vec![router("api", json!({"ServiceSubset": "v2", "NumRetries": 0, "RequestHeaders": {}}))], ""),
+            (
+                vec![router("api", json!({"PrefixRewrite": "/"}))],
+                "service-router api: both sides would apply its Prefix",
+            ),
+            (
+                vec![router("api", json!({"NumRetries": 2}))],
+                "service-router api: both sides would apply its NumRetries",
+            ),
+            (vec![router("api", json!({"ResponseHeaders": {"Add": {"a": "b"}}}))], "service-router api: both"),
+            (vec![router("front", to_api.clone())], ""),
+            (vec![router("front", to_api), router("api", json!({}))], "service-router front: its calls bypass"),
+            (
+                vec![router("front", json!({"Service": "api", "ServiceSubset": "v2"}))],
+                "service-router front: the other",
+            ),
+            (vec![router("unused", json!({"PrefixRewrite": "/"}))], ""),
+            (vec![splitter("api", 100)], ""),
+            (vec![splitter("api", 90)], "service-splitter api: both sides would draw"),
+            (vec![redirect(json!({"Service": "api"}))], ""),
+            (vec![redirect(json!({"Service": "api"})), splitter("api", 0)], "service-resolver old: its calls bypass"),
+            (vec![redirect(json!({"Service": "api", "Peer": "east"})), splitter("api", 0)], ""),
+        ] {
+            let entries = entries.into_iter().map(|(kind, name, entry)| ((kind, name.to_owned()), entry)).collect();
+            let broken = of_chains(&entries, &[&"api".to_owned()].into());
+
+            assert_eq!(broken.is_empty(), expected.is_empty(), "{entries:?}: {broken:?}");
+            assert!(broken.iter().all(|path| path.name == "api" && path.cause.starts_with(expected)), "{broken:?}");
+        }
+    }
+}
