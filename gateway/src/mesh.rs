@@ -38,11 +38,14 @@ pub(crate) async fn run(
     let mut apply = |answer| {
         if let ExtendedAnswer::GatewayRoutes(routes) = answer {
             proxy.apply(routes);
+            proxy.preload();
             has_routes.notify_one();
         }
     };
     let listen = async {
         tokio::join!(has_routes.notified(), credentials.ready());
+        proxy.preload();
+
         for (side, ports) in sides {
             for port in ports {
                 let address = port.address();

@@ -200,6 +200,7 @@ async fn dialer_returns_after_it_has_missed_rotations_of_both_roots() {
         rotate(&east, key_bits).await;
     }
     dialer.start();
+    eventually("a leader", START_LIMIT, || dialer.leader()).await;
 
     west.until("/v1/peering/east", |peering| peering["PeerCAPems"].as_array().is_some_and(|roots| roots.len() == 4))
         .await;

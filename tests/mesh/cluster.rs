@@ -10,7 +10,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use lictor_runtime::Tasks;
 use lictor_tests::peering::Api;
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
-use lictor_tests::{Agent, eventually, tools};
+use lictor_tests::{Agent, eventually, holds, tools};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -86,6 +86,12 @@ impl Cluster {
         command.arg("connect").args(arguments.split(' ')).arg(format!("-http-addr={}:8500", self.agent.address));
         self.processes
             .push(command.stdout(log.try_clone().expect("a handle")).stderr(log).spawn().expect("lictor starts"));
+    }
+
+    /// Waits until the log of the proxies and gateways has `message`.
+    pub(crate) async fn logs(&self, message: &str) {
+        let log = || std::fs::read_to_string(self.directory.path().join("proxies.log")).unwrap_or_default();
+        eventually(message, START_LIMIT, || holds(log().contains(message))).await;
     }
 
     pub(crate) async fn write(&self, entry: Value) {

@@ -164,6 +164,55 @@ async fn imports_have_consuls_peer_fields() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_call_needs_no_server_of_the_exporter() {
+    for protocol in ["tcp", "http"] {
+        let [mut east, west] = peered(protocol).await;
+        east.intend(json!([allow("web", "west")])).await;
+        west.api.until("/v1/health/connect/api?peer=east", |gateways| gateways[0].is_object()).await;
+
+        east.logs("peers=1 intentions=1").await;
+        east.agent.kill();
+
+        west.calls(REMOTE, "/", "east 200").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn callers_log_names_what_is_missing() {
+    let [_east, mut west] = peered("http").await;
+    let redirect = |service: &str, peer: &str| json!({"Kind": "service-resolver", "Name": "api", "Redirect": {"Service": service, "Peer": peer}});
+
+    west.write(redirect("api", "north")).await;
+    west.logs(r#"no established peering named \"north\""#).await;
+
+    west.write(redirect("web", "east")).await;
+    west.logs(r#"the peer \"east\" does not export \"web\", or has no instance"#).await;
+
+    west.kill_gateway();
+    west.api.ok("PUT /v1/agent/service/deregister/mesh-gateway", Value::Null).await;
+    west.logs("this datacenter has no built-in mesh gateway").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateways_log_names_the_permission_that_it_lacks() {
+    let acl = r#"-hcl=acl { enabled = true default_policy = "allow" tokens { initial_management = "root" } }"#;
+    let flags = ["-grpc-tls-port=8503", acl];
+    let (mut east, west) =
+        tokio::join!(Cluster::start("east", &flags, ("DestinationPeer", "west")), start("west", "east", "tcp"));
+    east.api.export("west", &["api"]).await;
+    Api::peer(&east.api, &west.api).await;
+
+    let root = east.api.with_token("root");
+    let policy = json!({"Name": "no-nodes", "Rules": r#"node_prefix "" { policy = "deny" }"#});
+    root.ok("PUT /v1/acl/policy", policy).await;
+    let token = root.ok("PUT /v1/acl/token", json!({"Policies": [{"Name": "no-nodes"}]})).await;
+    let secret = token["SecretID"].as_str().expect("a secret");
+    east.connect(&format!("gateway -kind=mesh -address={}:8443 -token={secret}", east.agent.address));
+
+    east.logs("the token needs read on the service, on its NAME-sidecar-proxy and on their nodes").await;
+}
+
 /// West's own `api` is down, and fails over to east and then to `next`.
 async fn failing_over_to_east(next: Value) -> [Cluster; 2] {
     let [east, west] = peered("http").await;

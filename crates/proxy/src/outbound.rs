@@ -55,6 +55,7 @@ pub use table::{RouteContext, RouteTable, RoutedPort, ServiceRoutes, dry_run};
 pub use tap::dial_tap;
 #[doc(hidden)]
 pub use transport::{AddressFacts, Transport};
+pub(crate) use upstream::CompiledPlan;
 pub use upstream::Upstream;
 #[cfg(test)]
 pub(crate) use {connection::Selection, provisional::Provisional, table::testing};

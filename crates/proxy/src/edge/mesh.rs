@@ -12,6 +12,7 @@
 //! - The peers' port never leads to an address that a peer has chosen, or to another cluster.
 //! - Removing a route closes its connections.
 
+mod exports;
 mod routes;
 
 use std::io;
@@ -82,6 +83,12 @@ impl MeshGateway {
     /// Replaces the routes.
     pub fn apply(&self, routes: GatewayRoutes) {
         self.routes.apply(routes);
+    }
+
+    /// Loads the routes of the services that are exported by name. It needs the gateway's certificate.
+    #[doc(hidden)]
+    pub fn preload(&self) {
+        self.routes.preload();
     }
 
     /// Accepts until the drain reaches [`Phase::Refusing`]. Open connections continue.
@@ -158,7 +165,11 @@ impl MeshGateway {
         let (stream, transit) = match trust.filter(|_| route.upstream.plan().protocol.is_http()) {
             // A failed connection lets the caller fail over, and a 503 does not.
             Some(_) if !route.upstream.plan().has_endpoints() => {
-                return Err(io::Error::other(format!("{} has no healthy instance", route.upstream.service())));
+                return Err(io::Error::other(format!(
+                    "{}: {}",
+                    route.upstream.service(),
+                    route.upstream.no_instance()
+                )));
             }
             Some(trust) => Box::pin(self.terminate(hello, io, &route, &trust)).await?,
             None => (io.into_plain(&[]), Transit::Passthrough(hello.bytes.into())),

@@ -419,9 +419,13 @@ impl IntentionsPublisher {
             latest.lock().0 = Some((plan, compiled.1.clone()));
             publish();
         };
-        let set_callers = |callers| {
+        let set_callers = |callers: Callers| {
+            let peers = callers.len();
+            let intentions: usize = callers.values().map(|caller| caller.intentions.len()).sum();
+
             latest.lock().1 = Some(callers);
             publish();
+            tracing::info!(%service, peers, intentions, "updated the peers that may call");
         };
         tokio::join!(
             source.guarded_inbound(&service, registration(&service), &mut set_plan),

@@ -233,8 +233,14 @@ impl OutboundConnection {
             let destination = self.destination(&plan, name.ok_or(ConnectError::NoInstance)?).await;
             self.connector().connect_bytes(&destination.ok_or(ConnectError::NoInstance)?).await
         };
-        let service = Some(self.upstream.service());
-        connecting.await.inspect_err(|error| self.dialer.report(caller, service, self.dialled, error)).ok()
+
+        let error = match connecting.await {
+            Ok(connected) => return Some(connected),
+            Err(ConnectError::NoInstance) => self.upstream.no_instance(),
+            Err(error) => error,
+        };
+        self.dialer.report(caller, Some(self.upstream.service()), self.dialled, &error);
+        None
     }
 
     /// How this connection reaches instances.

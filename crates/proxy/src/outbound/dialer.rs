@@ -58,6 +58,10 @@ pub enum ConnectError {
     /// The upstream has no endpoints.
     #[error("no healthy instances in the catalog")]
     NoInstance,
+    /// The upstream has no endpoints, for this reason.
+    #[error("{0}")]
+    #[doc(hidden)]
+    Missing(String),
     /// The upstream has `MaxConnections` open.
     #[error("the upstream's MaxConnections limit is reached")]
     Overflow,
@@ -277,7 +281,7 @@ impl Dialer {
         count(counter);
         self.reject(service, dialled, rejection);
         let cause = match error {
-            ConnectError::NoInstance | ConnectError::NoRoute(_) => FailureCause::NoEndpoint,
+            ConnectError::NoInstance | ConnectError::Missing(_) | ConnectError::NoRoute(_) => FailureCause::NoEndpoint,
             ConnectError::Unreachable { .. } => FailureCause::Unreachable,
             _ => FailureCause::Other,
         };

@@ -146,7 +146,11 @@ impl Next<'_> {
         };
         match self {
             Self::Upstream(outbound, ..) => {
-                outbound.dialer.record(Some(outbound.upstream.service()), outbound.dialled, cause, &failure);
+                let error = match (failure, outbound.upstream.no_instance()) {
+                    (Failure::NoInstance, ConnectError::Missing(reason)) => reason,
+                    _ => failure.to_string(),
+                };
+                outbound.dialer.record(Some(outbound.upstream.service()), outbound.dialled, cause, &error);
             }
             Self::Endpoints(dialer, backend, _) => {
                 dialer.counters.failures.record(&backend.targets[0].name, None, 0, cause, &failure);

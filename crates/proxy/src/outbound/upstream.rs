@@ -13,10 +13,12 @@ use lictor_peering::mesh::{PeerTargets, target_key};
 use lictor_proxy_config::{self as plan, Protocol, UpstreamPlan};
 use lictor_runtime::transport::Boxed;
 use lictor_types::{NodeService, ServiceName, service};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::balance::{Backend, OutlierPolicy, Target, TargetId};
+use super::dialer::ConnectError;
 use super::index::Index;
 use super::limits::Limiter;
 use super::retry::RetryBudget;
@@ -33,6 +35,8 @@ pub struct Upstream {
     plan: ArcSwap<CompiledPlan>,
     /// The number of endpoints; `None` until the first plan.
     instances: watch::Sender<Option<usize>>,
+    /// Why targets have no endpoints, if more is known than that no instance is healthy.
+    missing: Mutex<Option<String>>,
     pub(crate) retry_budget: RetryBudget,
 }
 
@@ -61,7 +65,7 @@ impl Upstream {
             _ => String::new(),
         };
         let (plan, instances) = (ArcSwap::default(), watch::Sender::new(None));
-        Self { service, datacenter, plan, instances, retry_budget: RetryBudget::default() }
+        Self { service, datacenter, plan, instances, missing: Mutex::default(), retry_budget: RetryBudget::default() }
     }
 
     /// The service.
@@ -110,17 +114,38 @@ impl Upstream {
         self.apply_with_peers(plan, &PeerTargets::new());
     }
 
-    fn apply_with_peers(&self, mut plan: UpstreamPlan, peers: &PeerTargets) {
+    /// Activates `plan`, some of whose targets are at `peers`.
+    pub(crate) fn apply_with_peers(&self, mut plan: UpstreamPlan, peers: &PeerTargets) {
         let targets = plan.backends.values_mut().flat_map(|backend| &mut backend.targets);
         targets.filter(|it| it.datacenter.is_empty()).for_each(|it| it.datacenter.clone_from(&self.datacenter));
         let compiled = CompiledPlan::of(plan, peers, &self.plan(), (self.service.as_str(), &self.datacenter));
         let instances = compiled.targets().map(Target::size).sum();
         self.plan.store(Arc::new(compiled));
+
+        // A failover target that is not needed may well be missing.
+        let missing = Vec::from_iter(peers.values().filter_map(|peer| peer.missing.as_deref()));
+        let has_empty_backend = self.plan().backends.values().any(|backend| !backend.has_endpoint(None));
+        self.set_missing(Some(missing.join("; ")).filter(|reasons| has_empty_backend && !reasons.is_empty()));
+
         match (self.instances.send_replace(Some(instances)).unwrap_or(0), instances) {
             (0, 1..) => tracing::info!(service = %self.service, instances, "upstream has instances"),
             (1.., 0) => tracing::warn!(service = %self.service, "upstream has no healthy instances"),
             _ => tracing::debug!(service = %self.service, instances, "updated upstream instances"),
         }
+    }
+
+    /// Sets why calls find no instance, until the next plan. Logs a new reason.
+    pub(crate) fn set_missing(&self, reason: Option<String>) {
+        let mut missing = self.missing.lock();
+        if let Some(reason) = reason.as_ref().filter(|reason| missing.as_ref() != Some(reason)) {
+            tracing::warn!(service = %self.service, reason, "upstream cannot be called");
+        }
+        *missing = reason;
+    }
+
+    /// The error of a call that finds no instance.
+    pub(crate) fn no_instance(&self) -> ConnectError {
+        self.missing.lock().clone().map_or(ConnectError::NoInstance, ConnectError::Missing)
     }
 
     /// Proxies TCP to `instances`.

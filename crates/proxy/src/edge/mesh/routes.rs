@@ -1,26 +1,30 @@
-//! A mesh gateway's routes. Each follows its instances from its first connection on, so unused exports cost nothing.
+//! A mesh gateway's routes. Those exported by name are loaded in advance. Any other follows its instances from its first
+//! connection on, so that a wildcard costs nothing for unused services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use lictor_agent_core::proxy::plans::{registration, subset_query};
+use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::SpiffeId;
 use lictor_identity::tls::peering::PeerTrust;
 use lictor_peering::federation::{named_server, named_target};
-use lictor_peering::mesh::{Address, GatewayRoutes, Subset};
+use lictor_peering::mesh::{Address, GatewayRoutes, PeerTargets, Subset};
 use lictor_peering::names::{self, ExportedName};
-use lictor_proxy_config::{Destination, Endpoint, HeaderChanges, UpstreamPlan};
+use lictor_proxy_config::{Endpoint, UpstreamPlan};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::ConnLimit;
-use lictor_types::{Answer, Read, ServiceName, service};
+use lictor_types::{ServiceName, service};
 use parking_lot::Mutex;
 
 use super::Side;
+use super::exports::{follow_subset, for_peer, greet_sidecars};
 use crate::edge::connection_limit;
-use crate::http::message::CLIENT_CERT;
 use crate::io::connections::Connections;
 use crate::outbound::{Dialer, Upstream};
 use crate::plans::PlanSource;
+
+/// On a machine, each route holds one of the 200 connections that an agent allows an address.
+const PRELOADED_MAX: usize = 100;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
@@ -65,6 +69,8 @@ struct State {
     desired: GatewayRoutes,
     peers: BTreeMap<String, (PeerTrust, Connections)>,
     running: BTreeMap<Key, Route>,
+    /// The running routes whose sidecars are greeted.
+    preloaded: BTreeSet<Key>,
 }
 
 /// One peer cannot take the connections of all others.
@@ -132,7 +138,33 @@ impl Routes {
             }
             exists
         });
+        state.preloaded.retain(|key| state.running.contains_key(key));
         state.desired = desired;
+    }
+
+    pub(super) fn preload(&self) {
+        let Some(own) = self.dialer.credentials.current() else { return };
+        let state = &mut *self.state.lock();
+
+        for (peer, exports) in &state.desired.exports {
+            let Some((_, connections)) = state.peers.get(peer) else { continue };
+            for service in exports.named.iter().flatten() {
+                let key = Key::Export { peer: peer.clone(), service: service.clone() };
+                if state.preloaded.contains(&key) {
+                    continue;
+                }
+                if state.preloaded.len() >= PRELOADED_MAX {
+                    tracing::warn!(peer, service, "this and further exports are loaded only at their first call");
+                    return;
+                }
+
+                let running = state.running.get(&key).cloned();
+                let Some(route) = running.or_else(|| self.start(&key, own.id(), connections.clone())) else { continue };
+                route.dialer.tasks.spawn(greet_sidecars(route.dialer.clone(), Arc::clone(&route.upstream)));
+                state.running.insert(key.clone(), route);
+                state.preloaded.insert(key);
+            }
+        }
     }
 
     /// The route of a server name and, for an export, the roots of its peer.
@@ -185,8 +217,12 @@ impl Routes {
             let upstream = Arc::clone(&upstream);
             let own = own.clone();
             dialer.tasks.spawn(async move {
-                let mut apply = |plan| upstream.apply(for_peer(plan, &peer, &own));
-                plans.upstream(proxy, service::Upstream::new(service), &mut apply).await;
+                let mut apply = |plan, mut peers: PeerTargets| {
+                    // The targets at peers are skipped, so only what concerns the whole plan remains.
+                    peers.retain(|key, _| key.is_empty());
+                    upstream.apply_with_peers(for_peer(plan, &peer, &own), &peers);
+                };
+                plans.peered_upstream(proxy, service::Upstream::new(service), &mut apply).await;
             });
         }
         if let Key::Target(_, subset) = key {
@@ -194,41 +230,4 @@ impl Routes {
         }
         Some(Route { upstream, dialer, connections, sources: matches!(key, Key::Server(_)).then(Arc::default) })
     }
-}
-
-async fn follow_subset(queries: QueryWatcher, subset: Subset, upstream: Arc<Upstream>) {
-    let query = subset_query(upstream.service().clone(), &subset.filter, subset.only_passing);
-    let apply = |read: Read| {
-        if let Answer::CheckServiceNodes(instances) = read.answer {
-            upstream.apply(UpstreamPlan::direct(&subset.service, "", &instances));
-        }
-    };
-    queries.follow_endpoints(&format!("instances of {}", subset.service), query, apply).await;
-}
-
-/// The plan of an exported service for the calls of `peer`.
-fn for_peer(mut plan: UpstreamPlan, peer: &str, own: &SpiffeId) -> UpstreamPlan {
-    let is_local = |name: &str| matches!(own, SpiffeId::Service { datacenter, .. } if datacenter.as_str().eq_ignore_ascii_case(name));
-    for backend in plan.backends.values_mut() {
-        // Otherwise two sides that fail over to each other would pass a call back and forth.
-        backend.targets.retain(|target| is_local(&target.datacenter));
-        for target in &mut backend.targets {
-            // The name lets the sidecar apply that peer's intentions.
-            target.sni = names::exported_name(&target.service, peer, own.trust_domain().as_str());
-        }
-    }
-    // The author of a router must not name the caller to another team's service.
-    let protect = |changes: &mut HeaderChanges| {
-        [&mut changes.add, &mut changes.set]
-            .into_iter()
-            .for_each(|it| it.retain(|name, _| CLIENT_CERT != name.as_str()));
-        changes.remove.retain(|name| CLIENT_CERT != name.as_str());
-    };
-    for route in &mut plan.routes {
-        protect(&mut route.request_headers);
-        if let Destination::Splits(splits) = &mut route.destination {
-            splits.iter_mut().for_each(|split| protect(&mut split.request_headers));
-        }
-    }
-    plan
 }
