@@ -164,6 +164,10 @@ pub(crate) async fn application(address: &str, name: &'static str) -> u16 {
         let mut response = Response::new(format!("{user:?} {caller:?} {} {name}", request.uri().path()));
         match request.headers().get("authorization") {
             _ if request.uri().path() == "/error" => *response.status_mut() = hyper::StatusCode::INTERNAL_SERVER_ERROR,
+            _ if request.uri().path() == "/unprocessed" => {
+                *response.status_mut() = hyper::StatusCode::SERVICE_UNAVAILABLE;
+                response.headers_mut().insert("x-lictor-unprocessed", 1.into());
+            }
             _ if !request.uri().path().starts_with("/check/") => {}
             Some(user) => _ = response.headers_mut().insert("x-user", user.clone()),
             None => *response.status_mut() = hyper::StatusCode::UNAUTHORIZED,

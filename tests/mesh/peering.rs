@@ -259,6 +259,26 @@ async fn call_moves_on_from_a_peer_without_an_instance() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_moves_on_from_an_empty_route_of_a_peer_but_not_at_an_applications_word() {
+    let [east, west] = failing_over_to_east(json!({"Service": "web"})).await;
+    west.write(json!({"Kind": "service-intentions", "Name": "web", "Sources": [allow("web", "")]})).await;
+    east.write(json!({"Kind": "service-defaults", "Name": "empty", "Protocol": "http"})).await;
+    let route = json!({"Match": {"HTTP": {"PathPrefix": "/empty"}}, "Destination": {"Service": "empty"}});
+    east.write(json!({"Kind": "service-router", "Name": "api", "Routes": [route]})).await;
+
+    // Without another target, the caller gets the gateway's response.
+    let response = west.calls(REMOTE, "/empty --include", " 503").await;
+    assert!(!response.contains("unprocessed"), "{response}");
+
+    for (request, expected) in
+        [("/empty --data x", "west 200"), ("/", "east 200"), ("/unprocessed --data x", "east 503")]
+    {
+        let response = west.call(LOCAL, request);
+        assert!(response.ends_with(expected), "{request}: {response}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_sidecar_behind_the_gateway_fails_no_call() {
     let [mut east, west] = peered("tcp").await;
     east.intend(json!([allow("web", "west")])).await;

@@ -50,6 +50,13 @@ impl Process {
         String::from_utf8_lossy(&output).into_owned()
     }
 
+    /// Sends SIGSTOP or SIGCONT.
+    pub fn pause(&self, is_paused: bool) {
+        let signal = if is_paused { "-STOP" } else { "-CONT" };
+        let status = Command::new("kill").arg(signal).arg(self.child.id().to_string()).status();
+        assert!(status.expect("kill runs").success(), "{} has exited", self.name);
+    }
+
     /// Returns the resident anonymous memory in MiB, or 0 after the exit.
     pub fn memory_mib(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("a child's status");

@@ -1,7 +1,8 @@
-//! Traffic through two `lictor connect proxy` processes, compared with what works without them.
+//! Traffic through two `lictor connect proxy` processes, compared with what works without them, and across clusters.
 
 mod conformance;
 mod differential;
+mod failover;
 mod pair;
 mod process;
 mod servers;

@@ -51,7 +51,7 @@ pub(crate) const LEVELS: &[Level] = &[
     Level::new(
         Timed,
         "traffic",
-        "a pair of proxies: differential test, soak, h2spec and gRPC interop",
+        "proxies: differential test, soak, h2spec, gRPC interop, and faults across clusters",
         system::traffic,
     )
     .runs("traffic"),

@@ -97,12 +97,20 @@ pub(crate) fn traffic(context: &Context) -> Result<Outcome> {
     install::go(workspace)?;
     let requirements = workspace.root.join("tests/traffic/servers/requirements.txt");
     install::python_packages(&requirements, &workspace.cache.join("traffic/python"))?;
-    let mut command = system_test(context, "traffic")?;
-    if context.options.full {
-        command.env("LICTOR_BINARY", &release(context)?.binary).arg("--include-ignored");
-    }
-    // The soak takes a fixed time, so the other tests run beside it.
-    libtest::run(&mut command, test_threads(context)).map(Outcome::Tested)
+
+    let command = |filter: &[&str]| -> Result<Command> {
+        let mut command = system_test(context, "traffic")?;
+        if context.options.full {
+            command.env("LICTOR_BINARY", &release(context)?.binary).arg("--include-ignored");
+        }
+        command.args(filter);
+        Ok(command)
+    };
+
+    // The soak takes a fixed time, so the other tests run beside it. It would starve the clusters of the failover test.
+    let mut tally = libtest::run(&mut command(&["--skip", "failover::"])?, test_threads(context))?;
+    tally.add(libtest::run(&mut command(&["failover::"])?, 1)?);
+    Ok(Outcome::Tested(tally))
 }
 
 pub(crate) fn gossip(context: &Context) -> Result<Outcome> {

@@ -27,6 +27,7 @@ mod index;
 mod limits;
 mod listener;
 mod on_demand;
+mod peer_failover;
 mod probe;
 mod provisional;
 mod recent;

@@ -59,6 +59,8 @@ pub(crate) const APPLICATION_IDLE: Duration = Duration::from_secs(3);
 const UNREPEATABLE_IDLE: Duration = Duration::from_millis(750);
 /// Idle timeout towards another proxy, where a new connection costs a handshake.
 pub(crate) const MESH_IDLE: Duration = Duration::from_secs(60);
+/// How long a connection counts as alive after a response, and the least time between two [`Pool::renew`].
+const VERIFIED_TIME: Duration = Duration::from_secs(1);
 /// How often a request is sent again without any policy, where that is safe.
 pub(crate) const RESENDS_MAX: u32 = 2;
 /// The largest response head.
@@ -79,6 +81,7 @@ struct Connections {
     /// Each with the time of its last use.
     shared: Vec<(Instant, Http2)>,
     has_sweeper: bool,
+    renewed: Option<Instant>,
 }
 
 /// A connection that is lent to one request.
@@ -167,6 +170,32 @@ impl Pool {
         let mut connections = self.connections.lock();
         connections.idle.clear();
         connections.shared.clear();
+    }
+
+    /// Makes the next requests use new connections, whose handshake a frozen server cannot complete. A server that is
+    /// only slow causes that once per [`VERIFIED_TIME`].
+    pub(crate) fn renew(&self) {
+        let mut connections = self.connections.lock();
+        if connections.renewed.is_some_and(|at| at.elapsed() < VERIFIED_TIME) {
+            return;
+        }
+
+        connections.renewed = Some(Instant::now());
+        connections.shared.clear();
+        for (_, http1) in connections.idle.drain(..) {
+            http1.link.close();
+        }
+    }
+
+    /// Closes the idle connections without a recent response. Behind one address they may lead to different servers, so
+    /// a response on one shows nothing about the others.
+    pub(crate) fn close_unverified(&self) {
+        let idle = &mut self.connections.lock().idle;
+        let unverified = idle.partition_point(|(since, _)| since.elapsed() >= VERIFIED_TIME);
+
+        for (_, http1) in idle.drain(..unverified) {
+            http1.link.close();
+        }
     }
 
     /// Adds a connection, and starts the sweeper unless it runs.

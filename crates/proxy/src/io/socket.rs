@@ -65,21 +65,32 @@ pub async fn dial(address: SocketAddr, limit: Duration) -> io::Result<TcpStream>
     Ok(stream)
 }
 
-/// Connects to the first of a name's `addresses` that accepts. One that is silent delays the next by [`STAGGER`].
+/// Connects to the first of a name's `addresses` that accepts.
 pub(crate) async fn dial_any(addresses: &[SocketAddr], limit: Duration) -> io::Result<TcpStream> {
+    first_of(addresses, |address| dial(address, limit)).await
+}
+
+/// The first `attempt` that succeeds for a name's `addresses`. One that is silent delays the next by [`STAGGER`].
+pub(crate) async fn first_of<T, F: Future<Output = io::Result<T>>>(
+    addresses: &[SocketAddr],
+    attempt: impl Fn(SocketAddr) -> F,
+) -> io::Result<T> {
     match addresses {
-        [only] => dial(*only, limit).await,
+        [only] => attempt(*only).await,
         // Boxed, because it would enlarge every connection's future.
-        _ => Box::pin(dial_staggered(addresses, limit)).await,
+        _ => Box::pin(staggered(addresses, attempt)).await,
     }
 }
 
-async fn dial_staggered(addresses: &[SocketAddr], limit: Duration) -> io::Result<TcpStream> {
+async fn staggered<T, F: Future<Output = io::Result<T>>>(
+    addresses: &[SocketAddr],
+    attempt: impl Fn(SocketAddr) -> F,
+) -> io::Result<T> {
     let mut waiting = addresses.iter();
     let mut running = FuturesUnordered::new();
     let mut error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     loop {
-        running.extend(waiting.next().map(|address| dial(*address, limit)));
+        running.extend(waiting.next().map(|address| attempt(*address)));
         match tokio::time::timeout(STAGGER, running.next()).await {
             Ok(Some(Ok(stream))) => return Ok(stream),
             Ok(Some(Err(latest))) => error = latest,

@@ -113,7 +113,7 @@ impl<'a> Connector<'a> {
         };
         let pacing = if pick.has_affinity() { Pacing::Sequential } else { Pacing::Hedged };
         // The endpoints of the targets that have failed.
-        let mut failed = Vec::new();
+        let mut failed = pick.excluded.to_vec();
         let mut next = first.or_else(|| Some(Arc::clone(choose(&failed)?.1)));
         loop {
             let target = backend.target_of(next.as_ref().ok_or(ConnectError::NoInstance)?);
@@ -144,7 +144,9 @@ impl<'a> Connector<'a> {
             return Ok(Box::pin(async move { access.dial(dialer, endpoint.address(), alpn, limit).await }));
         }
         if let Some(client_hello) = self.client_hello {
-            return Ok(Box::pin(async move { dialer.pass_on(endpoint.address(), client_hello, limit).await }));
+            return Ok(Box::pin(async move {
+                Ok(dialer.send_hello(endpoint.address(), client_hello, limit).await?.into())
+            }));
         }
         let hello = dialer.hello_to(&target.id, self.port, alpn)?;
         Ok(Box::pin(async move { dialer.dial(endpoint.address(), hello, limit).await }))

@@ -23,7 +23,7 @@ use lictor_types::traffic::{Direction, Edge};
 use lictor_types::{Locality, ServiceName};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, TlsStream};
 
@@ -367,11 +367,10 @@ impl Dialer {
 
     /// Succeeds if `address` responds to a ClientHello. Abandons the handshake.
     pub(crate) async fn probe(&self, address: &str, hello: Hello, limit: Duration) -> io::Result<()> {
-        let mut socket = socket::dial_any(&self.resolver.resolve(address).await?, limit).await?;
         let mut record = Vec::new();
         rustls::ClientConnection::new(hello.config, hello.name).map_err(io::Error::other)?.write_tls(&mut record)?;
-        socket.write_all(&record).await?;
-        socket.read_u8().await?;
+        let mut socket = self.send_hello(address, &record, limit).await?;
+
         // Closing with unread bytes would be a reset, which the peer logs.
         if socket.shutdown().await.is_ok() {
             // It has responded, even if it resets the connection now.
@@ -380,33 +379,39 @@ impl Dialer {
         Ok(())
     }
 
-    /// Connects to `address`, sends a caller's ClientHello, and waits for the first byte of the response. The kernel of a
-    /// frozen instance still accepts connections, and until that byte the hello can be sent to another.
-    pub(super) async fn pass_on(&self, address: &str, client_hello: &[u8], limit: Duration) -> io::Result<Stream> {
-        let mut socket = socket::dial_any(&self.resolver.resolve(address).await?, limit).await?;
-        socket.write_all(client_hello).await?;
+    /// Connects to `address`, sends a ClientHello, and waits for the first byte of the response. The kernel of a frozen
+    /// instance still accepts connections, as does a load balancer, and until that byte the hello can go to another.
+    pub(super) async fn send_hello(&self, address: &str, hello: &[u8], limit: Duration) -> io::Result<TcpStream> {
+        let attempt = |address| async move {
+            let mut socket = socket::dial(address, limit).await?;
+            socket.write_all(hello).await?;
 
-        if socket.peek(&mut [0]).await? == 0 {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection before the handshake"));
-        }
-        Ok(socket.into())
+            if socket.peek(&mut [0]).await? == 0 {
+                let cause = "it closed the connection before the handshake";
+                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, cause));
+            }
+            Ok(socket)
+        };
+        socket::first_of(&self.resolver.resolve(address).await?, attempt).await
     }
 
-    /// Connects to `address` within `limit`, and performs the handshake.
-    pub(crate) async fn dial(
-        &self,
-        address: &str,
-        Hello { config, name, port }: Hello,
-        limit: Duration,
-    ) -> io::Result<Stream> {
+    /// Connects to `address` within `limit`, and performs the handshake. Of a name's addresses, the first to complete
+    /// it is used.
+    pub(crate) async fn dial(&self, address: &str, hello: Hello, limit: Duration) -> io::Result<Stream> {
         let addresses = self.resolver.resolve(address).await?;
-        let socket = ReadAhead::from(socket::dial_any(&addresses, limit).await?);
+        socket::first_of(&addresses, |address| self.dial_one(address, &hello, limit)).await
+    }
+
+    async fn dial_one(&self, address: SocketAddr, hello: &Hello, limit: Duration) -> io::Result<Stream> {
+        let socket = ReadAhead::from(socket::dial(address, limit).await?);
         let limit_buffer = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(TLS_BUFFER));
-        let stream = TlsConnector::from(config).connect_with(name, socket, limit_buffer).await;
+        let connector = TlsConnector::from(Arc::clone(&hello.config));
+        let stream = connector.connect_with(hello.name.clone(), socket, limit_buffer).await;
         self.counters.count_handshake(stream.is_ok());
+
         let is_reset =
-            |it: &io::Error| matches!(it.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof);
-        match (stream, port) {
+            |error: &io::Error| matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof);
+        match (stream, hello.port) {
             (Ok(stream), Some(port)) if stream.get_ref().1.alpn_protocol().is_none() => {
                 Err(PortRefusal::NotAgreed(port).into())
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use hyper::header::SET_COOKIE;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
+use lictor_identity::SpiffeId;
 use lictor_proxy_config::{HashPolicy, Protocol};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -16,11 +17,11 @@ use super::connection::OutboundConnection;
 use super::connector::{Connector, Destination};
 use super::dialer::{ConnectError, Dialer};
 use super::filter::Chain;
-use super::hash;
 use super::limits::Permit;
 use super::rejections::Symptom;
 use super::retry::{self, AttemptResult, RetryBudget, RetryPolicy};
 use super::upstream::CompiledPlan;
+use super::{hash, peer_failover};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::message::{self, Hop};
@@ -71,6 +72,7 @@ struct Forward<'a> {
     hop: Hop,
     hash: Option<u64>,
     body: Replay,
+    is_at_mesh_gateway: bool,
 }
 
 /// The response head of an attempt.
@@ -78,6 +80,8 @@ struct UpstreamResponse {
     response: Response<UpstreamBody>,
     connection: Connection,
     load: Load,
+    /// Whether a peer's mesh gateway has reached no instance.
+    is_unprocessed: bool,
 }
 
 /// Why an attempt has no response.
@@ -108,24 +112,38 @@ impl<'a> Request<'a> {
         };
         let (exchange, hop) = (self.exchange, Hop::of(self.protocol, self.head));
         let (hash, cookies) = hash::of_request(self.hash_policies, self.head, &exchange.client);
-        let body = Replay::new(body, exchange, hop, if self.retry.is_some() { RETRY_BODY_MAX } else { 0 });
+        let retained = match next {
+            _ if self.retry.is_some() => RETRY_BODY_MAX,
+            Next::Upstream(_, plan, _) if plan.fails_over_from_peer => peer_failover::BODY_MAX,
+            _ => 0,
+        };
+        let body = Replay::new(body, exchange, hop, retained);
+        let is_at_mesh_gateway = matches!(next, Next::Upstream(outbound, ..) if outbound.transit.is_some());
+
         let in_flight = budget.request();
         let mut interrupt = exchange.interrupt();
-        let forward = Forward { request: self, connector, budget, hop, hash, body };
+        let mut was_delivered = false;
+        let forward = Forward { request: self, connector, budget, hop, hash, body, is_at_mesh_gateway };
         let result = tokio::select! {
             biased;
             failure = interrupt.wait() => Err(failure),
-            result = forward.run(next) => result,
+            result = forward.run(next, &mut was_delivered) => result,
         };
         drop(forward);
+
         let mut response = match result {
-            Ok((UpstreamResponse { response, connection, load }, permit)) => {
+            Ok((UpstreamResponse { response, connection, load, .. }, permit)) => {
                 let held = Box::new((load, permit, in_flight));
                 response::proxied(Arc::clone(exchange), (response, connection), interrupt, Some(held)).await
             }
             Err(failure) => {
                 next.record(failure);
-                response::local_reply(Arc::clone(exchange), failure)
+                let mut response = response::local_reply(Arc::clone(exchange), failure);
+                let may_move = !was_delivered || self.head.method.is_idempotent();
+                if is_at_mesh_gateway && may_move && matches!(failure, Failure::NoInstance | Failure::Connect) {
+                    peer_failover::mark(response.headers_mut());
+                }
+                response
             }
         };
         for cookie in cookies {
@@ -160,8 +178,8 @@ impl Next<'_> {
 }
 
 impl Forward<'_> {
-    /// Makes attempts until one has a final result.
-    async fn run(&self, next: Next<'_>) -> Result<(UpstreamResponse, Permit), Failure> {
+    /// Makes attempts until one has a final result. Sets `was_delivered` once an instance may have the request.
+    async fn run(&self, next: Next<'_>, was_delivered: &mut bool) -> Result<(UpstreamResponse, Permit), Failure> {
         let destination = match next {
             Next::Upstream(outbound, plan, name) => {
                 outbound.destination(plan, name).await.ok_or(Failure::NoInstance)?
@@ -170,9 +188,19 @@ impl Forward<'_> {
         };
         let permit = destination.backend.limiter.request(self.hop == Hop::Http1).await.ok_or(Failure::Overflow)?;
         let (mut retries, mut resends, mut retrying) = (0, 0, None);
-        let (mut tried, mut may_reuse, mut was_delivered) = (Vec::new(), true, false);
+        let (mut tried, mut may_reuse) = (Vec::new(), true);
+        // The gateways of the peers that have handed the request back.
+        let mut skipped = Vec::new();
         loop {
-            let (target, result) = self.attempt(&destination, &mut tried, may_reuse).await?;
+            let (target, result) = self.attempt(&destination, &mut tried, &skipped, may_reuse).await?;
+            let result = match result {
+                Ok(handed_back) if handed_back.is_unprocessed && self.skip(&destination, target, &mut skipped) => {
+                    response::discard(handed_back.response, handed_back.connection);
+                    continue;
+                }
+                result => result,
+            };
+
             let (attempt, failure, may_resend) = match &result {
                 Ok(UpstreamResponse { response, .. }) => {
                     (AttemptResult::Response(response.status(), response.headers()), Failure::Reset, false)
@@ -182,12 +210,12 @@ impl Forward<'_> {
                 Err(AttemptError::Timeout) => (AttemptResult::Reset, Failure::RequestTimeout, false),
                 Err(AttemptError::Send(kind)) => (
                     if *kind == SendErrorKind::Unprocessed { AttemptResult::Refused } else { AttemptResult::Reset },
-                    kind.failure(was_delivered),
+                    kind.failure(*was_delivered),
                     kind.allows_resend(&self.request.head.method),
                 ),
             };
             let is_unprocessed = matches!(attempt, AttemptResult::Refused | AttemptResult::ConnectFailure);
-            was_delivered |= !is_unprocessed;
+            *was_delivered |= !is_unprocessed;
             if may_resend && resends < RESENDS_MAX && self.body.rewind() {
                 resends += 1;
                 // The instance may be closing the other idle connections too.
@@ -205,7 +233,7 @@ impl Forward<'_> {
                 return result.map(|response| (response, permit)).map_err(|_| failure);
             };
             self.connector.edge(target).requests().retried(reason);
-            if let Ok(UpstreamResponse { response, connection, load }) = result {
+            if let Ok(UpstreamResponse { response, connection, load, .. }) = result {
                 tried.push(Arc::clone(load.endpoint()));
                 response::discard(response, connection);
             }
@@ -214,18 +242,38 @@ impl Forward<'_> {
         }
     }
 
+    /// Adds the gateways of `target` to `skipped`, if another target can take the request.
+    fn skip(&self, destination: &Destination, target: &Target, skipped: &mut Vec<Arc<Endpoint>>) -> bool {
+        let excluded = Vec::from_iter(skipped.iter().chain(target.endpoints()).cloned());
+        let others = Pick { excluded: &excluded, ..self.connector.pick(destination) };
+        let has_other = destination.backend.pick(others, Instant::now(), &*self.connector.dialer.rng).is_some();
+        if !has_other || !self.body.rewind() {
+            return false;
+        }
+
+        self.connector.edge(target).requests().retried("unprocessed");
+        *skipped = excluded;
+        true
+    }
+
     /// One attempt. The outer error ends the request. Adds an endpoint that gave no response to `tried`.
     async fn attempt<'d>(
         &self,
         destination: &'d Destination,
         tried: &mut Vec<Arc<Endpoint>>,
+        skipped: &[Arc<Endpoint>],
         may_reuse: bool,
     ) -> Result<(&'d Target, Result<UpstreamResponse, AttemptError>), Failure> {
         let (connector, exchange, hop) = (self.connector, self.request.exchange, self.hop);
         let backend = &*destination.backend;
-        let pick = Pick { avoided: tried, hash: self.hash, ..connector.pick(destination) };
+        let pick = Pick { avoided: tried, excluded: skipped, hash: self.hash, ..connector.pick(destination) };
         let (mut target, endpoint) = self.choose(backend, pick).ok_or(Failure::NoInstance)?;
         let pooled = may_reuse.then(|| self.pool(&endpoint).take(hop, self.is_repeatable())).flatten();
+        if target.id.peer.is_some() {
+            // A load balancer or our own gateway may spread the connections over the peer's gateways.
+            endpoint.pool().close_unverified();
+        }
+
         let (mut connection, load) = match pooled {
             Some(connection) => (connection, endpoint.take()),
             None => match Box::pin(self.connect(destination, pick, &endpoint, may_reuse)).await {
@@ -260,8 +308,14 @@ impl Forward<'_> {
             }
         };
         match sent {
-            Ok(response) => {
-                if response.status().is_server_error() {
+            Ok(mut response) => {
+                let is_peer = target.id.peer.is_some();
+                let is_marked =
+                    (is_peer || self.is_at_mesh_gateway) && peer_failover::take_mark(response.headers_mut());
+                // At a gateway, only an application can have set the mark.
+                let is_unprocessed = is_marked && is_peer;
+
+                if response.status().is_server_error() || is_unprocessed {
                     connector.observe_failure(target, endpoint, "5xx");
                 } else {
                     target.observe_success(endpoint);
@@ -269,7 +323,7 @@ impl Forward<'_> {
                 if self.is_forbidden(&response) && !target.id.service.is_empty() {
                     connector.dialer.log_rejection(&target.id.service, target.id.peer.is_none(), Symptom::Forbidden);
                 }
-                Ok((target, Ok(UpstreamResponse { response, connection, load })))
+                Ok((target, Ok(UpstreamResponse { response, connection, load, is_unprocessed })))
             }
             Err(sent) => {
                 self.observe(&sent, connection.is_reused, (target, endpoint), tried)?;
@@ -316,7 +370,8 @@ impl Forward<'_> {
     fn choose<'b>(&self, backend: &'b Backend, pick: Pick<'_>) -> Option<(&'b Target, Arc<Endpoint>)> {
         let is_usable = |endpoint: &Arc<Endpoint>| {
             let is_it = |other: &Arc<Endpoint>| Arc::ptr_eq(other, endpoint);
-            !pick.avoided.iter().any(is_it) && backend.targets.iter().flat_map(Target::endpoints).any(is_it)
+            !pick.avoided.iter().chain(pick.excluded).any(is_it)
+                && backend.targets.iter().flat_map(Target::endpoints).any(is_it)
         };
         if let Some(endpoint) = self.request.exchange.client.private_pools.server(is_usable) {
             return Some((backend.target_of(&endpoint), endpoint));
@@ -364,7 +419,13 @@ impl Forward<'_> {
             sleep(DELIVERY_INTERVAL).await;
             waited += DELIVERY_INTERVAL;
             match link.delivery() {
-                Delivery::Acknowledged => return pending().await,
+                Delivery::Acknowledged => {
+                    // A frozen proxy's kernel acknowledges too, and so does a load balancer before a lost gateway.
+                    if self.crosses_clusters(backend) && !link.is_receiving() {
+                        endpoint.pool().renew();
+                    }
+                    return pending().await;
+                }
                 Delivery::InFlight => continue,
                 Delivery::Silent => {}
             }
@@ -383,6 +444,17 @@ impl Forward<'_> {
                 return can_move;
             }
         }
+    }
+
+    /// Whether the request has come from another cluster, or may go to one.
+    fn crosses_clusters(&self, backend: &Backend) -> bool {
+        let own = self.connector.dialer.credentials.current();
+        let Some(SpiffeId::Service { datacenter, .. }) = own.as_ref().map(|own| own.id()) else { return false };
+        let is_remote = |target: &Target| {
+            !target.id.datacenter.is_empty() && !target.id.datacenter.eq_ignore_ascii_case(datacenter.as_str())
+        };
+
+        self.is_at_mesh_gateway || backend.targets.iter().any(is_remote)
     }
 
     async fn connect(

@@ -19,6 +19,7 @@ type Info = [u8; 60];
 const RETRANSMITS: usize = 2;
 const PROBES: usize = 3;
 const UNACKED: usize = 24;
+const LAST_DATA_RECV: usize = 52;
 const LAST_ACK_RECV: usize = 56;
 
 #[derive(Clone, Copy)]
@@ -37,11 +38,20 @@ pub(crate) enum Delivery {
     Silent,
 }
 
+fn field(info: &Info, at: usize) -> u32 {
+    u32::from_ne_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]])
+}
+
+/// Whether the peer has sent data recently.
+pub(super) fn is_receiving(socket: &TcpStream) -> bool {
+    getsockopt(socket, TcpInfo).is_ok_and(|info| Duration::from_millis(field(&info, LAST_DATA_RECV).into()) < RECENT)
+}
+
 impl Delivery {
     pub(super) fn of(socket: &TcpStream) -> Self {
         // Without the option, keepalive still finds a lost host.
         let Ok(info) = getsockopt(socket, TcpInfo) else { return Self::Acknowledged };
-        let field = |at: usize| u32::from_ne_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]]);
+        let field = |at| field(&info, at);
         let since_ack = Duration::from_millis(field(LAST_ACK_RECV).into());
         // The kernel probes when it cannot send, as with a closed window or without a route.
         match info[RETRANSMITS].max(info[PROBES]) {

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker, ready};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::delivery::Delivery;
+use super::delivery::{self, Delivery};
 use super::empty_frames::EmptyFrames;
 use crate::http::message::Hop;
 use crate::io::socket;
@@ -49,6 +49,11 @@ impl Link {
     /// Whether the peer's host acknowledges what was written.
     pub(crate) fn delivery(&self) -> Delivery {
         Delivery::of(self.0.lock().stream.socket())
+    }
+
+    /// Whether the peer has sent data recently, for any request.
+    pub(crate) fn is_receiving(&self) -> bool {
+        delivery::is_receiving(self.0.lock().stream.socket())
     }
 
     /// Makes closing discard unacknowledged bytes, which would otherwise arrive when the network is back.
