@@ -262,6 +262,17 @@ async fn only_a_gateways_token_writes_a_gateway_and_no_other_instance_hides_one(
         assert_eq!(other.send(request, body.clone()).await.status, 403, "{request} {body}");
     }
 
+    let local = json!({"ID": "local", "Name": "gate", "Kind": "mesh-gateway", "Port": 8443, "TaggedAddresses": egress});
+    assert_eq!(other.send("PUT /v1/agent/service/register", local.clone()).await.status, 403);
+    gateway.ok("PUT /v1/agent/service/register", local).await;
+    for (request, body) in [
+        ("PUT /v1/agent/service/register", json!({"ID": "local", "Name": "gate"})),
+        ("PUT /v1/agent/service/maintenance/local?enable=true", json!(null)),
+        ("PUT /v1/agent/service/deregister/local", json!(null)),
+    ] {
+        assert_eq!(other.send(request, body).await.status, 403, "{request}");
+    }
+
     root.ok("PUT /v1/config", json!({"Kind": "mesh", "Peering": {"PeerThroughMeshGateways": true}})).await;
     root.ok("POST /v1/peering/token", json!({"PeerName": "west"})).await;
 }

@@ -61,8 +61,7 @@ impl Calls {
     pub(super) async fn until_served_by(&self, is_expected: impl Fn(&str) -> bool) {
         let first = self.made.lock().len();
 
-        // An ejection lasts 30 s, and longer when it is repeated.
-        eventually("each upstream is served", 4 * START_LIMIT, async || {
+        eventually("each upstream is served", START_LIMIT, async || {
             let made = &self.made.lock()[first..];
             for upstream in &self.upstreams {
                 let mut finished = made.iter().filter(|call| call.upstream == *upstream && call.outcome.is_some());

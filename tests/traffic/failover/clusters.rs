@@ -252,12 +252,14 @@ impl Cluster {
                 .await;
         }
 
+        // It outlasts the calls that are checked, and the next seed need not wait 30 s for calls to return.
+        let ejection = json!({"base_ejection_time": "4s", "interval": "100ms"});
         let mut upstreams = Vec::new();
         for mode in ["remote", "local"] {
             let own = SERVICES.map(|(service, _)| Upstream { service, mode, address: self.next_address() });
             let declared = own.map(|Upstream { service, address, .. }| {
                 json!({"DestinationName": service, "LocalBindAddress": address.ip(), "LocalBindPort": address.port(),
-                    "MeshGateway": {"Mode": mode}})
+                    "MeshGateway": {"Mode": mode}, "Config": {"passive_health_check": ejection}})
             });
 
             let caller = self

@@ -8,6 +8,9 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use lictor_agent_core::local::unknown_service;
 use lictor_config::{ServiceDefinition, decode};
 use lictor_filter::rows;
+use lictor_peering::mesh::EGRESS_TAG;
+use lictor_rpc::extension::ExtendedQuery;
+use lictor_types::gateway::KIND_MESH_GATEWAY;
 use lictor_types::ports::ServicePort;
 use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY, ServiceAddress, ServiceConnect, Weights};
 use lictor_types::{ApiError, Consistency, Locality, NodeService, QueryOptions, Requirement, Resource, ServiceId};
@@ -161,11 +164,14 @@ pub(crate) async fn register(caller: Caller, body: JsonBody) -> HandlerResult {
     for instance in std::iter::once(&definition).chain(&sidecar) {
         caller.require(Requirement::write(Resource::Service, instance.name.as_str())).await?;
         // The instance that this registration would replace.
-        if let Some(before) = find(&caller, instance.id_text())
-            && before.name.as_str() != instance.name
-        {
-            caller.require(Requirement::write(Resource::Service, before.name.as_str())).await?;
+        if let Some(before) = find(&caller, instance.id_text()) {
+            if before.name.as_str() != instance.name {
+                caller.require(Requirement::write(Resource::Service, before.name.as_str())).await?;
+            }
+            require_for_mesh_gateway(&caller, &before.kind, &before.tagged_addresses).await?;
         }
+        require_for_mesh_gateway(&caller, &instance.kind, &instance.tagged_addresses).await?;
+
         // A proxy is discoverable as its destination service.
         if instance.kind == KIND_CONNECT_PROXY {
             let destination = instance.proxy.destination_service_name.as_str();
@@ -225,7 +231,26 @@ async fn changeable(caller: &Caller, id: &str) -> Result<ServiceId, HttpError> {
     }
     let service = find(caller, id).ok_or_else(|| unknown_service(id))?;
     caller.require(Requirement::write(Resource::Service, service.name.as_str())).await?;
+    require_for_mesh_gateway(caller, &service.kind, &service.tagged_addresses).await?;
     Ok(ServiceId::try_from(id.to_owned()).map_err(|error| ApiError::bad_request(error.to_string()))?)
+}
+
+/// Requires the gateway's rule for an instance of a built-in mesh gateway. Only the servers evaluate that rule, and a
+/// gateway's routes need exactly it.
+async fn require_for_mesh_gateway(
+    caller: &Caller,
+    kind: &str,
+    addresses: &BTreeMap<String, ServiceAddress>,
+) -> Result<(), HttpError> {
+    // `mesh` implies the rule unless a policy denies that, and the agent can check it without the servers.
+    let is_gateway = kind == KIND_MESH_GATEWAY && addresses.contains_key(EGRESS_TAG);
+    if !is_gateway || caller.require(Requirement::write(Resource::Mesh, "")).await.is_ok() {
+        return Ok(());
+    }
+
+    let options = QueryOptions { consistency: Consistency::Stale, block: None };
+    caller.datacenter().inquire(&caller.credential, ExtendedQuery::GatewayRoutes, options).await?;
+    Ok(())
 }
 
 #[cfg(test)]
