@@ -166,7 +166,7 @@ pub(crate) async fn application(address: &str, name: &'static str) -> u16 {
             _ if request.uri().path() == "/error" => *response.status_mut() = hyper::StatusCode::INTERNAL_SERVER_ERROR,
             _ if request.uri().path() == "/unprocessed" => {
                 *response.status_mut() = hyper::StatusCode::SERVICE_UNAVAILABLE;
-                response.headers_mut().insert("x-lictor-unprocessed", 1.into());
+                response.headers_mut().insert("x-lictor-unprocessed", "empty 00".parse().expect("a header"));
             }
             _ if !request.uri().path().starts_with("/check/") => {}
             Some(user) => _ = response.headers_mut().insert("x-user", user.clone()),

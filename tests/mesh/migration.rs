@@ -69,7 +69,11 @@ async fn plan_stops_for_each_path_that_cannot_cross_until_it_is_skipped() {
         json!({"Kind": "service-defaults", "Name": "bank", "Destination": {"Addresses": ["bank.test"], "Port": 443}}),
     )
     .await;
-    old.api.ok("POST /v1/peering/token", json!({"PeerName": "north"})).await;
+    for side in [&old, &new] {
+        side.api.ok("POST /v1/peering/token", json!({"PeerName": "north"})).await;
+    }
+    let subsets = json!({"v1": {"Filter": "Service.Port == 1"}});
+    new.write(json!({"Kind": "service-resolver", "Name": "web", "DefaultSubset": "v1", "Subsets": subsets})).await;
     let upstream = json!({"DestinationType": "prepared_query", "DestinationName": "nearest", "LocalBindPort": 1});
     for service in [
         json!({"Service": "legacy", "Port": 1, "Connect": {"Native": true}}),
@@ -83,12 +87,13 @@ async fn plan_stops_for_each_path_that_cannot_cross_until_it_is_skipped() {
 
     let output = migrate(&old, &new, "-yes").expect_err("calls would break");
     assert!(output.contains("service-router api: both sides would apply its PrefixRewrite"), "{output}");
-    let names = ["api", "db", "bank", "north", "legacy", "nearest"];
+    let names = ["api", "db", "bank", "north", "legacy", "nearest", "web"];
     assert!(names.iter().all(|name| output.contains(&format!("-skip={name}\n"))), "{output}");
     assert_eq!(new.api.get("/v1/config/service-router").await, json!([]));
 
+    assert!(migrate(&old, &new, "-skip=apii").expect_err("a typing error").contains("-skip=apii names no service"));
     let output = migrate(&old, &new, &format!("-yes -skip={}", names.join(","))).expect("the user accepts that");
-    assert!(output.contains("no call crosses for api, db"), "{output}");
+    assert!(output.contains("what you have skipped: api, db"), "{output}");
     new.calls(LOCAL, "/beta/x", " 503").await;
     assert_eq!(new.api.send("GET /v1/config/service-resolver/api", Value::Null).await.status, 404);
 }
@@ -116,6 +121,28 @@ async fn moved_caller_reaches_a_service_behind_a_terminating_gateway() {
 
         new.calls(LOCAL, "/", "pay 200").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn name_without_instances_follows_its_failover_target() {
+    let [old, new] = before_migration().await;
+    let to_web = json!({"*": {"Targets": [{"Service": "web"}]}});
+    for entry in [
+        json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}),
+        json!({"Kind": "service-intentions", "Name": "web", "Sources": [{"Name": "web", "Action": "allow"}]}),
+        json!({"Kind": "service-resolver", "Name": "legacy", "Failover": to_web}),
+        json!({"Kind": "service-resolver", "Name": "api", "Redirect": {"Service": "legacy"}}),
+    ] {
+        old.write(entry).await;
+    }
+    old.calls(LOCAL, "/", "old 200").await;
+
+    migrate(&old, &new, "-yes").expect("the plan is carried out");
+    for id in ["web", "web-2"] {
+        old.api.ok(&format!("PUT /v1/agent/service/maintenance/{id}?enable=true"), Value::Null).await;
+    }
+
+    old.calls(LOCAL, "/", "new 200").await;
 }
 
 /// Callers on both sides send one request after another, until `name` has served 50 of each.

@@ -270,12 +270,47 @@ async fn request_moves_on_from_an_empty_route_of_a_peer_but_not_at_an_applicatio
     let response = west.calls(REMOTE, "/empty --include", " 503").await;
     assert!(!response.contains("unprocessed"), "{response}");
 
-    for (request, expected) in
-        [("/empty --data x", "west 200"), ("/", "east 200"), ("/unprocessed --data x", "east 503")]
-    {
-        let response = west.call(LOCAL, request);
-        assert!(response.ends_with(expected), "{request}: {response}");
+    all_calls_end_with(&west, LOCAL, "/empty --data x", "west 200");
+    all_calls_end_with(&west, LOCAL, "/", "east 200");
+    let response = west.call(LOCAL, "/unprocessed --data x");
+    assert!(response.ends_with("east 503"), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn application_behind_a_passthrough_cannot_have_its_request_repeated() {
+    let [east, west] = peered("tcp").await;
+    east.intend(json!([allow("web", "west")])).await;
+    west.write(json!({"Kind": "service-intentions", "Name": "web", "Sources": [allow("web", "")]})).await;
+    for name in ["api", "web"] {
+        west.write(json!({"Kind": "service-defaults", "Name": name, "Protocol": "http"})).await;
     }
+    let failover = json!({"*": {"Targets": [{"Peer": "east"}, {"Service": "web"}]}});
+    west.write(json!({"Kind": "service-resolver", "Name": "api", "Failover": failover})).await;
+    west.set_api_down(true).await;
+    west.calls(LOCAL, "/", "east 200").await;
+
+    let response = west.call(LOCAL, "/unprocessed --data x");
+
+    assert!(response.ends_with("east 503"), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_gateways_hide_no_live_one() {
+    let [east, west] = peered("tcp").await;
+    east.intend(json!([allow("web", "west")])).await;
+    for number in 0..64 {
+        let egress = json!({"egress": {"Address": east.agent.address, "Port": 1}});
+        let service = json!({"Service": "mesh-gateway", "Kind": "mesh-gateway", "Port": 1, "TaggedAddresses": egress});
+        let check = json!({"Name": "alive", "ServiceID": "mesh-gateway", "Status": "critical"});
+        let dead =
+            json!({"Node": format!("a{number}"), "Address": east.agent.address, "Service": service, "Check": check});
+        east.api.ok("PUT /v1/catalog/register", dead).await;
+    }
+    west.api.until("/v1/health/connect/api?peer=east", |gateways| gateways[64].is_object()).await;
+
+    let live = json!([format!("{}:8443", east.agent.address)]);
+    assert_eq!(west.api.get("/v1/peering/east").await["PeerServerAddresses"], live);
+    west.calls(REMOTE, "/", "east 200").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,6 +51,7 @@ pub use hedge::{Attempt, Pacing, TRY_LIMIT, race};
 pub(crate) use http::NoBackends;
 pub use listener::Outbound;
 pub use on_demand::{OnDemand, ServiceCall};
+pub(crate) use peer_failover::session_secret;
 pub use recent::Recent;
 pub use table::{RouteContext, RouteTable, RoutedPort, ServiceRoutes, dry_run};
 pub use tap::dial_tap;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::plan::{Entries, PEER, RESOLVER, ROUTER, SPLITTER};
+use super::plan::{self, Entries, PEER, RESOLVER, ROUTER, SPLITTER};
 use super::side::Side;
 use crate::input::text_field;
 
@@ -88,18 +88,54 @@ fn lost_on_arrival(entries: &Entries, kind: &str, service: &str, destination: &V
     Some(format!("its calls bypass the {applied} of {service}, which the other side would apply: remove either"))
 }
 
-/// The calls in Consul's mesh that use no resolver, or that involve a third cluster.
+/// The entries of `services` that differ between the two sides. A call that crosses would pass one of each.
+pub(super) fn of_differences(consul: &Entries, lictor: &Entries, services: &BTreeSet<&String>) -> Vec<BrokenPath> {
+    let [consul, lictor] = [consul, lictor].map(plan::disconnected);
+
+    let mut broken = Vec::new();
+    for service in services {
+        for kind in [ROUTER, SPLITTER, RESOLVER] {
+            let key = (kind, service.to_string());
+            if settings(consul.get(&key)) != settings(lictor.get(&key)) {
+                let cause = format!("{kind} {service} differs between the two sides: write the same entry to both");
+                broken.push(BrokenPath::new(service, cause));
+            }
+        }
+    }
+    broken
+}
+
+/// What decides where an entry sends calls.
+fn settings(entry: Option<&Value>) -> Value {
+    let fields = ["Routes", "Splits", "Subsets", "DefaultSubset", "Redirect", "Failover"];
+    let entry = entry.unwrap_or(&Value::Null);
+
+    without_unset(&fields.into_iter().map(|field| (field, entry[field].clone())).collect())
+}
+
+fn without_unset(value: &Value) -> Value {
+    match value {
+        Value::Array(items) => items.iter().map(without_unset).collect(),
+        Value::Object(fields) => {
+            let set = fields.iter().filter(|(_, field)| is_set(field) && *field != "0s");
+            set.map(|(name, field)| (name, without_unset(field))).collect()
+        }
+        value => value.clone(),
+    }
+}
+
+/// The calls that use no resolver, or that involve a third cluster.
 pub(super) fn outside_chains(consul: &Side, lictor: &Side) -> Vec<BrokenPath> {
     let mut broken = Vec::new();
 
-    for instance in &consul.mesh_instances {
+    for instance in consul.mesh_instances.iter().chain(&lictor.mesh_instances) {
         let name = text_field(instance, "ServiceName");
         let proxy = &instance["ServiceProxy"];
         if instance["ServiceConnect"]["Native"] == true {
             let cause = format!("{name} is Connect-native, so it neither calls nor trusts a peer: give it a sidecar");
             broken.push(BrokenPath::new(name, cause));
         }
-        if instance["ServiceKind"] == "api-gateway" {
+        if instance["ServiceKind"] == "api-gateway" && consul.mesh_instances.contains(instance) {
             let cause =
                 format!("the routes of the API gateway {name} are not copied, and may not fail over: move it last");
             broken.push(BrokenPath::new(name, cause));
@@ -124,8 +160,8 @@ pub(super) fn outside_chains(consul: &Side, lictor: &Side) -> Vec<BrokenPath> {
         }
     }
 
-    for peer in consul.peers.iter().filter(|peer| *peer != PEER && !lictor.peers.contains(peer)) {
-        let cause = format!("calls to and from Consul's peer {peer} do not follow a service: peer Lictor with it too");
+    for peer in consul.peers.iter().filter(|peer| *peer != PEER) {
+        let cause = format!("calls to and from Consul's peer {peer} do not follow a service: leave theirs in Consul");
         broken.push(BrokenPath::new(peer, cause));
     }
     for datacenter in &consul.other_datacenters {

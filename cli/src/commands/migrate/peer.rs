@@ -110,8 +110,8 @@ pub(super) async fn run(flags: PeerFlags) -> Result<Output, Failure> {
             request["PeerName"] = PEER.into();
             lictor.post("/v1/peering/establish", &request).await?;
         }
-        await_imports(lictor, consul).await?;
-        await_imports(consul, lictor).await
+        await_imports(lictor, consul, &flags.skip).await?;
+        await_imports(consul, lictor, &flags.skip).await
     };
     applied.await.map_err(|error| {
         Failure::new(format!("{error}\nThe earlier changes remain. Run this command again to continue."))
@@ -122,7 +122,7 @@ pub(super) async fn run(flags: PeerFlags) -> Result<Output, Failure> {
     } else if flags.skip.is_empty() {
         "Services can now move in any order.".to_owned()
     } else {
-        format!("Services can now move, but no call crosses for {}.", flags.skip.join(", "))
+        format!("Services can now move, apart from what you have skipped: {}.", flags.skip.join(", "))
     });
     Ok(Output::lines(lines))
 }
@@ -130,8 +130,15 @@ pub(super) async fn run(flags: PeerFlags) -> Result<Output, Failure> {
 impl<'a> Plan<'a> {
     async fn new(consul: &'a Side, lictor: &'a Side, skipped: &[String]) -> Result<Self, Failure> {
         let mut plan = Self { problems: obstacles(consul, lictor).await?, ..Self::default() };
-        let services = consul.services.keys().chain(lictor.services.keys());
-        let services = services.filter(|service| !skipped.contains(service)).collect();
+
+        // A name without instances serves calls through its failover, whose targets do not fail over themselves.
+        let with_failover = |side: &Side| {
+            let entries = plan::disconnected(&side.entries).into_iter();
+            entries.filter(|(_, entry)| entry["Failover"].is_object()).map(|((_, name), _)| name)
+        };
+        let mut names = BTreeSet::from_iter(with_failover(consul).chain(with_failover(lictor)));
+        names.extend(consul.services.keys().chain(lictor.services.keys()).cloned());
+        let services = names.iter().filter(|name| !skipped.contains(name)).collect();
 
         // A service that moves needs its protocol, its routes and its intentions.
         let mut with_copies = lictor.entries.clone();
@@ -146,12 +153,17 @@ impl<'a> Plan<'a> {
         }
 
         let mut broken = paths::outside_chains(consul, lictor);
+        broken.extend(paths::of_differences(&consul.entries, &with_copies, &services));
         for (side, entries) in [(consul, &consul.entries), (lictor, &with_copies)] {
             broken.extend(paths::of_chains(entries, &services));
             let desired = plan::connected(entries, &services, &mut plan.problems);
             plan.compare(side, &desired, [lictor, consul]);
         }
 
+        let is_known = |name: &&String| names.contains(*name) || broken.iter().any(|path| path.name == **name);
+        if let Some(unknown) = skipped.iter().find(|name| !is_known(name)) {
+            return Err(Failure::new(format!("-skip={unknown} names no service, and nothing that the plan stops for")));
+        }
         for path in broken.iter().filter(|path| !skipped.contains(&path.name)) {
             plan.problems
                 .insert(format!("{}, or accept that its calls do not cross with -skip={}", path.cause, path.name));
@@ -242,13 +254,14 @@ async fn obstacles(consul: &Side, lictor: &Side) -> Result<BTreeSet<String>, Fai
     Ok(problems)
 }
 
-/// Waits until `importer` can call every service of `exporter`.
-async fn await_imports(importer: &Side, exporter: &Side) -> Result<(), Failure> {
+/// Waits until `importer` can call every service of `exporter` that is not `skipped`.
+async fn await_imports(importer: &Side, exporter: &Side, skipped: &[String]) -> Result<(), Failure> {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         let peering = importer.peering().await?;
         let imports: Value = importer.get("/v1/catalog/services", &[("peer", PEER)]).await?;
-        let missing = exporter.services.keys().find(|it| imports.get(format!("{it}-sidecar-proxy")).is_none());
+        let mut expected = exporter.services.keys().filter(|service| !skipped.contains(service));
+        let missing = expected.find(|service| imports.get(format!("{service}-sidecar-proxy")).is_none());
         let cause = match (text_field(&peering, "State"), missing) {
             ("ACTIVE", None) => return Ok(()),
             ("ACTIVE", Some(service)) => {

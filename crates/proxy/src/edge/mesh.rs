@@ -38,7 +38,7 @@ use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
 use crate::io::wake_filter::when_woken;
 use crate::io::{memory, socket};
-use crate::outbound::{Dialer, OutboundConnection, Transit};
+use crate::outbound::{Dialer, OutboundConnection, Transit, session_secret};
 use crate::plans::PlanSource;
 use crate::telemetry::span::spawn_connection;
 use crate::telemetry::{DirectionMetrics, FailureCause, count};
@@ -210,16 +210,16 @@ impl MeshGateway {
         let stream = Stream::from(TlsStream::Server(session?));
         let caller = peer_spiffe_id(stream.peer_certificates()).map_err(io::Error::other)?;
         let element = client_cert::element(own.id(), &caller, stream.peer_certificates());
-        Ok((
-            stream,
-            Transit::Terminated(element.ok_or_else(|| io::Error::other("the certificate does not fit a header"))?),
-        ))
+        let caller = element.ok_or_else(|| io::Error::other("the certificate does not fit a header"))?;
+        let secret = session_secret(&stream).ok_or_else(|| io::Error::other("the handshake has not completed"))?;
+
+        Ok((stream, Transit::Terminated { caller, secret }))
     }
 
     async fn proxy(&self, outbound: OutboundConnection, stream: Stream, caller: SocketAddr) {
         let began = Instant::now();
         let client = Client::of(&stream, caller, self.dialer.tls.clock(), &self.dialer.rng);
-        if matches!(outbound.transit, Some(Transit::Terminated(_))) {
+        if matches!(outbound.transit, Some(Transit::Terminated { .. })) {
             let (drain, upstream) = (self.drain.clone(), Arc::clone(&outbound.upstream));
             // The caller pools this connection, and fails over only when it cannot open the next.
             *outbound.rerouted.lock() = Some(Box::pin(async move {

@@ -95,6 +95,15 @@ impl Stream {
         }
     }
 
+    /// A secret that only the two ends of the TLS session can derive.
+    pub(crate) fn export_secret(&self, label: &[u8]) -> Option<[u8; 16]> {
+        let Kind::Tls(tls) = &self.transport.kind else { return None };
+        match &tls.stream {
+            TlsStream::Client(stream) => stream.get_ref().1.export_keying_material([0; 16], label, None).ok(),
+            TlsStream::Server(stream) => stream.get_ref().1.export_keying_material([0; 16], label, None).ok(),
+        }
+    }
+
     /// The SNI of an accepted TLS connection.
     pub(crate) fn server_name(&self) -> Option<&str> {
         let Kind::Tls(tls) = &self.transport.kind else { return None };

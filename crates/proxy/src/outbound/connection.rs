@@ -53,8 +53,13 @@ pub(crate) struct OutboundConnection {
 pub(crate) enum Transit {
     /// It reaches the instance unchanged, beginning with this ClientHello.
     Passthrough(Box<[u8]>),
-    /// The gateway has verified the caller, whom this `x-forwarded-client-cert` describes.
-    Terminated(HeaderValue),
+    /// The gateway has verified the caller.
+    Terminated {
+        /// Its `x-forwarded-client-cert`.
+        caller: HeaderValue,
+        /// Authenticates a request that is [handed back](super::peer_failover).
+        secret: Arc<str>,
+    },
 }
 
 /// The mTLS addresses of the instances that a dialled address selects, as a Kubernetes Service does.

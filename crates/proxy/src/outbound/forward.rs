@@ -13,15 +13,16 @@ use lictor_proxy_config::{HashPolicy, Protocol};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::balance::{Backend, Endpoint, Load, Pick, Target};
-use super::connection::OutboundConnection;
+use super::connection::{OutboundConnection, Transit};
 use super::connector::{Connector, Destination};
 use super::dialer::{ConnectError, Dialer};
 use super::filter::Chain;
+use super::hash;
 use super::limits::Permit;
+use super::peer_failover::{self, HandBack};
 use super::rejections::Symptom;
 use super::retry::{self, AttemptResult, RetryBudget, RetryPolicy};
 use super::upstream::CompiledPlan;
-use super::{hash, peer_failover};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::message::{self, Hop};
@@ -140,8 +141,11 @@ impl<'a> Request<'a> {
                 next.record(failure);
                 let mut response = response::local_reply(Arc::clone(exchange), failure);
                 let may_move = !was_delivered || self.head.method.is_idempotent();
-                if is_at_mesh_gateway && may_move && matches!(failure, Failure::NoInstance | Failure::Connect) {
-                    peer_failover::mark(response.headers_mut());
+                if let Next::Upstream(outbound, ..) = next
+                    && let Some(Transit::Terminated { secret, .. }) = &outbound.transit
+                    && may_move
+                {
+                    peer_failover::hand_back(response.headers_mut(), failure, secret);
                 }
                 response
             }
@@ -309,16 +313,18 @@ impl Forward<'_> {
         };
         match sent {
             Ok(mut response) => {
-                let is_peer = target.id.peer.is_some();
-                let is_marked =
-                    (is_peer || self.is_at_mesh_gateway) && peer_failover::take_mark(response.headers_mut());
-                // At a gateway, only an application can have set the mark.
-                let is_unprocessed = is_marked && is_peer;
+                let hand_back = match target.id.peer {
+                    Some(_) => peer_failover::take_hand_back(response.headers_mut(), &link),
+                    None => None,
+                };
+                let is_unprocessed = hand_back.is_some();
 
-                if response.status().is_server_error() || is_unprocessed {
-                    connector.observe_failure(target, endpoint, "5xx");
-                } else {
-                    target.observe_success(endpoint);
+                match hand_back {
+                    // One empty route must not eject the gateway for the others.
+                    Some(HandBack::Empty) => {}
+                    Some(HandBack::Unreachable) => connector.observe_failure(target, endpoint, "5xx"),
+                    None if response.status().is_server_error() => connector.observe_failure(target, endpoint, "5xx"),
+                    None => target.observe_success(endpoint),
                 }
                 if self.is_forbidden(&response) && !target.id.service.is_empty() {
                     connector.dialer.log_rejection(&target.id.service, target.id.peer.is_none(), Symptom::Forbidden);

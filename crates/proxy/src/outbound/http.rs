@@ -36,7 +36,7 @@ impl Handler for OutboundConnection {
     fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
         let plan = self.upstream.plan();
         let routed = admit(&mut head, &client).and_then(|()| plan.router.find(&head).ok_or(Failure::NoRoute));
-        if let Some(Transit::Terminated(caller)) = &self.transit {
+        if let Some(Transit::Terminated { caller, .. }) = &self.transit {
             head.headers.insert(CLIENT_CERT, caller.clone());
         }
         let timeouts = routed.map(|at| plan.router.candidates()[at].rule().timeouts(None)).unwrap_or_default();

@@ -1,22 +1,60 @@
 //! Moves a request to the next failover target when a peer's mesh gateway could reach no instance.
 //!
-//! The gateway has accepted the caller's connection by then, so it marks its 503 with a header. No application sees or
-//! sets that header: the gateway removes it from their responses, and the caller's proxy from the gateway's.
+//! The gateway has accepted the caller's connection by then, so it hands the request back with a header on its 503. An
+//! application could send that header too, for a request that it has processed. So the header has a secret of the TLS
+//! session (RFC 5705), which only the caller's proxy and a gateway that terminates the session know.
 
+use std::sync::Arc;
+
+use data_encoding::HEXLOWER;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 
+use crate::http::failure::Failure;
+use crate::http::pool::Link;
+use crate::io::stream::Stream;
+
 const UNPROCESSED: HeaderName = HeaderName::from_static("x-lictor-unprocessed");
+const EXPORTER_LABEL: &[u8] = b"EXPERIMENTAL lictor unprocessed";
+const EMPTY: &str = "empty";
+const UNREACHABLE: &str = "unreachable";
 
 /// The largest body that a caller retains for the next target.
 pub(super) const BODY_MAX: usize = 64 * 1024;
 
-/// Marks a gateway's own response to a request that may be sent elsewhere.
-pub(super) fn mark(headers: &mut HeaderMap) {
-    headers.insert(UNPROCESSED, HeaderValue::from_static("1"));
+/// Why a gateway has handed a request back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HandBack {
+    /// The request's route has no healthy instance. Other routes may have some.
+    Empty,
+    Unreachable,
 }
 
-/// Removes the mark. Returns whether there was one.
-pub(super) fn take_mark(headers: &mut HeaderMap) -> bool {
-    headers.remove(UNPROCESSED).is_some()
+/// The secret of the TLS session of `stream`. `None` without TLS.
+pub(crate) fn session_secret(stream: &Stream) -> Option<Arc<str>> {
+    Some(HEXLOWER.encode(&stream.export_secret(EXPORTER_LABEL)?).into())
+}
+
+/// Marks a gateway's own response, if `failure` is that no instance was reached.
+pub(super) fn hand_back(headers: &mut HeaderMap, failure: Failure, secret: &str) {
+    let cause = match failure {
+        Failure::NoInstance => EMPTY,
+        Failure::Connect => UNREACHABLE,
+        _ => return,
+    };
+
+    if let Ok(value) = HeaderValue::try_from(format!("{cause} {secret}")) {
+        headers.insert(UNPROCESSED, value);
+    }
+}
+
+/// Removes the mark from a response that has arrived on `link`, and returns it if the gateway has set it.
+pub(super) fn take_hand_back(headers: &mut HeaderMap, link: &Link) -> Option<HandBack> {
+    let value = headers.remove(UNPROCESSED)?;
+    let (cause, secret) = value.to_str().ok()?.split_once(' ')?;
+    if *secret != *link.with_stream(session_secret)? {
+        return None;
+    }
+
+    Some(if cause == EMPTY { HandBack::Empty } else { HandBack::Unreachable })
 }

@@ -35,8 +35,11 @@ fn import_of(query: &PeerServiceQuery) -> String {
 /// own servers have lost may still serve.
 pub(super) fn addresses<'a>(instances: impl Iterator<Item = &'a CheckServiceNode>, tag: &str) -> BTreeSet<Address> {
     let is_passing = |entry: &&CheckServiceNode| entry.checks.iter().all(|check| check.status != CheckStatus::Critical);
-    let (passing, failing): (Vec<_>, Vec<_>) = instances.take(GATEWAYS_MAX).partition(is_passing);
-    let all = if passing.is_empty() { failing } else { passing }.into_iter().map(|entry| mesh::address(entry, tag));
+    let (passing, failing): (Vec<_>, Vec<_>) = instances.partition(is_passing);
+    let all = if passing.is_empty() { failing } else { passing }
+        .into_iter()
+        .take(GATEWAYS_MAX)
+        .map(|entry| mesh::address(entry, tag));
     all.filter(|(host, port)| names::is_address(&names::address(host, *port))).collect()
 }
 

@@ -46,6 +46,10 @@ impl Link {
         self.0.lock()
     }
 
+    pub(crate) fn with_stream<T>(&self, read: impl FnOnce(&Stream) -> T) -> T {
+        read(&self.0.lock().stream)
+    }
+
     /// Whether the peer's host acknowledges what was written.
     pub(crate) fn delivery(&self) -> Delivery {
         Delivery::of(self.0.lock().stream.socket())
