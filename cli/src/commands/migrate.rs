@@ -50,7 +50,7 @@ pub(crate) struct CheckFlags {
 /// Flags of `lictor migrate values`.
 #[derive(Args)]
 pub(crate) struct ValuesFlags {
-    /// A values file, a Flux HelmRelease, an Argo CD Application, or "-" for stdin. Repeatable; later values win.
+    /// A values file, a release of Flux, Argo CD, k3s, helmfile or Kustomize, or "-" for stdin. Repeatable; later values win.
     #[arg(short, long, value_name = "PATH", required = true)]
     filename: Vec<PathBuf>,
     /// Output format.

@@ -42,6 +42,10 @@ pub(super) struct Input {
     pub gateway_api: Vec<(usize, GatewayApiKind, Value)>,
     pub resources: BTreeMap<(Kind, String), (usize, Arc<Resource>)>,
     pub objects: BTreeMap<usize, Object>,
+    /// The documents that are no objects, such as the values of other charts.
+    pub others: BTreeMap<usize, Object>,
+    /// The Services with a selector of consul-k8s' pods.
+    pub of_consul_pods: Vec<(usize, Arc<CachedService>)>,
     /// The CRDs.
     pub definitions: Vec<(usize, ObjectMeta)>,
     /// What is not checked, each with the reason.
@@ -64,6 +68,8 @@ pub(super) struct Object {
     pub words: BTreeSet<String>,
     /// Its [`release::consul_variables`].
     pub consul_variables: BTreeSet<String>,
+    /// Its [`release::envoy_metric`].
+    pub envoy_metric: Option<String>,
 }
 
 impl Object {
@@ -75,12 +81,14 @@ impl Object {
             || owners.any(|it| it["kind"] == "Gateway");
         let mut words = BTreeSet::new();
         let mut consul_variables = BTreeSet::new();
+        let mut envoy_metric = None;
         if !matches!(&*finding.kind, "Secret" | "CustomResourceDefinition" | "ConsulDatacenter") {
             release::words(object, &mut words);
             release::consul_variables("", object, &mut consul_variables);
+            envoy_metric = release::envoy_metric(&object.to_string());
         }
         let Finding { kind, namespace, name, .. } = finding.clone();
-        Self { kind, namespace, name, is_generated, words, consul_variables }
+        Self { kind, namespace, name, is_generated, words, consul_variables, envoy_metric }
     }
 }
 
@@ -96,7 +104,9 @@ pub(super) struct Workload {
 
 impl Input {
     /// Also returns a finding for each manifest. Objects without a namespace are in `namespace`.
-    pub(super) fn read(manifests: Vec<Manifest>, namespace: &str) -> (Self, Vec<Finding>) {
+    pub(super) fn read(mut manifests: Vec<Manifest>, namespace: &str) -> (Self, Vec<Finding>) {
+        values::resolve_references(&mut manifests);
+
         let (mut input, mut findings) = (Self::default(), Vec::new());
         input.sources = manifests.iter().map(|it| it.source.clone()).collect();
         input.sources.dedup();
@@ -195,6 +205,14 @@ impl Input {
     }
 
     fn add_object(&mut self, at: usize, mut object: Value, finding: &mut Finding) -> Result<(), serde_json::Error> {
+        // The values of Lictor's own chart.
+        if !is_object(&object) && object["datacenter"]["name"].is_string() && object["datacenter"]["spec"].is_object() {
+            let metadata = json!({ "name": object["datacenter"]["name"], "namespace": values::NAMESPACE });
+            let manifest = json!({ "metadata": metadata, "spec": object["datacenter"]["spec"] });
+            self.snapshot.datacenters.push(Arc::new(datacenter(manifest)?));
+            finding.note(Outcome::Works, "has Helm values of Lictor, whose ConsulDatacenter applies");
+            return Ok(());
+        }
         if (!self.has_objects || values::is_of_consul(&object))
             && let Some(layer) = Layer::of(&object).map_err(<serde_json::Error as serde::de::Error>::custom)?
         {
@@ -202,9 +220,12 @@ impl Input {
             return Ok(());
         }
         if !is_object(&object) {
+            self.others.insert(at, Object::of(&object, finding));
             self.add_unread(&object, finding);
             return Ok(());
         }
+
+        release::remove_injected_containers(&mut object);
         self.objects.insert(at, Object::of(&object, finding));
         if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
             metadata.insert("namespace".to_owned(), finding.namespace.as_str().into());
@@ -225,6 +246,11 @@ impl Input {
                 if service.sync.annotations.get("service-sync").and_then(|value| parse_bool(value)) == Some(true) {
                     self.synced.push((at, service.clone()));
                 }
+                let selector = &object["spec"]["selector"];
+                if selector["app"] == "consul" || selector["chart"] == release::CHART {
+                    self.of_consul_pods.push((at, service.clone()));
+                }
+
                 let services = self.services.entry(service.namespace.clone()).or_default();
                 services.retain(|earlier| earlier.name != service.name);
                 services.push(service);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::ResourceExt;
 use lictor_crds::v1alpha1::Decision;
 use serde_json::Value;
 
@@ -12,10 +13,23 @@ use crate::k8s::pod_spec::all_containers;
 
 /// The label `chart` of the release's objects.
 pub(super) const CHART: &str = "consul-helm";
-const EXPOSE: &str = "list the name in spec.expose.aliases of the ConsulDatacenter and dial it in that namespace, set \
-                      spec.expose.http for port 8500, and give the client an ACL token";
+const EXPOSE: &str = "'kubectl lictor adopt' keeps it; otherwise list the name in spec.expose.aliases of the \
+                      ConsulDatacenter and dial it in that namespace, set spec.expose.http for port 8500, and give the \
+                      client an ACL token";
 /// The fields of an object that no program reads as its configuration.
-const NOT_CONTENT: [&str; 4] = ["metadata", "status", "selector", "image"];
+const NOT_CONTENT: [&str; 8] =
+    ["metadata", "status", "selector", "image", "subjects", "roleRef", "serviceAccount", "serviceAccountName"];
+/// How the names of the containers begin that consul-k8s injects.
+const INJECTED: [&str; 5] =
+    ["consul-connect-", "consul-dataplane", "consul-sidecar", "envoy-sidecar", "copy-consul-bin"];
+/// How the metrics of Envoy's traffic begin, each with the one that replaces them.
+const METRICS: [(&str, &str); 5] = [
+    ("envoy_cluster_upstream_rq_time", "lictor_sidecar_request_duration_seconds"),
+    ("envoy_http_downstream_rq_time", "lictor_sidecar_request_duration_seconds"),
+    ("envoy_cluster_upstream_rq", "lictor_sidecar_requests_total"),
+    ("envoy_http_downstream_rq", "lictor_sidecar_requests_total"),
+    ("envoy_cluster_", "a metric lictor_sidecar_*"),
+];
 /// How the names of the release's objects end, with their kind and their replacement.
 const OBJECTS: [(&str, &str, &str); 9] = [
     ("consul-server", "Service", EXPOSE),
@@ -83,6 +97,12 @@ pub(super) fn consul_variables(key: &str, value: &Value, variables: &mut BTreeSe
                     reference.trim_start_matches(['(', '{']).split(|it: char| !it.is_alphanumeric() && it != '_');
                 variables.extend(parts.next().map(str::to_owned));
             }
+
+            // A script may fill in a bare name, as that of Vault's chart does for `HOST_IP:8500`.
+            for (end, _) in string.match_indices(":850") {
+                let mut parts = string[..end].rsplit(|letter: char| !letter.is_alphanumeric() && letter != '_');
+                variables.extend(parts.next().map(str::to_owned));
+            }
         }
         Value::Array(items) => items.iter().for_each(|it| consul_variables(key, it, variables)),
         Value::Object(fields) => {
@@ -94,12 +114,52 @@ pub(super) fn consul_variables(key: &str, value: &Value, variables: &mut BTreeSe
     }
 }
 
+/// The advice for the first of Envoy's metrics that `content` names.
+pub(super) fn envoy_metric(content: &str) -> Option<String> {
+    let (start, ours) = METRICS.iter().find_map(|(prefix, ours)| Some((content.find(prefix)?, ours)))?;
+    let name = content[start..].split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_').next()?;
+
+    Some(format!(
+        "queries {name}, which the sidecar lacks: use {ours}, as in \"Replace Envoy's metrics\" in the manual"
+    ))
+}
+
+/// Removes from a running pod what its successor will not have.
+pub(super) fn remove_injected_containers(object: &mut Value) {
+    if object["kind"] != "Pod"
+        || object["metadata"]["annotations"]["consul.hashicorp.com/connect-inject-status"] != "injected"
+    {
+        return;
+    }
+
+    for list in ["/spec/containers", "/spec/initContainers"] {
+        if let Some(Value::Array(containers)) = object.pointer_mut(list) {
+            let is_injected = |name: &str| INJECTED.iter().any(|prefix| name.starts_with(prefix));
+            containers.retain(|container| !container["name"].as_str().is_some_and(is_injected));
+        }
+    }
+}
+
 fn is_consul(string: &str) -> bool {
     string.to_ascii_lowercase().contains("consul")
 }
 
 pub(super) fn review(input: &Input, findings: &mut [Finding]) {
-    for (at, object) in input.objects.iter().filter(|(_, it)| !it.is_generated) {
+    for (at, service) in input.of_consul_pods.iter().filter(|(at, _)| !input.objects[at].is_generated) {
+        let is_own =
+            |workload: &Workload| !input.objects[&workload.at].is_generated && service.selects(workload.pod.labels());
+        if !input.workloads.iter().any(is_own) {
+            let message = "selects Consul's pods: 'kubectl lictor adopt' switches it; otherwise select \
+                           app.kubernetes.io/name=lictor and app.kubernetes.io/component=server";
+            findings[*at].note(Outcome::Warning, message);
+        }
+    }
+
+    for (at, object) in input.objects.iter().chain(&input.others).filter(|(_, object)| !object.is_generated) {
+        if let Some(message) = &object.envoy_metric {
+            findings[*at].note(Outcome::Warning, message);
+        }
+
         for word in &object.words {
             let suffix = input.full_name.as_deref().and_then(|name| word.strip_prefix(name));
             let is_named =

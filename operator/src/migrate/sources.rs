@@ -92,7 +92,17 @@ fn read_all(paths: &[PathBuf], filter: Filter) -> Result<Vec<Manifest>, ReadErro
 fn read_path(path: &Path, depth: usize, filter: Filter) -> Result<Vec<Manifest>, ReadError> {
     let failed = |source| ReadError::File { path: path.to_owned(), source };
     if !path.is_dir() {
-        return Ok(parse_with(&path.display().to_string(), &std::fs::read(path).map_err(failed)?, filter));
+        let (source, bytes) = (path.display().to_string(), std::fs::read(path).map_err(failed)?);
+        let manifests = parse_with(&source, &bytes, filter);
+
+        // A repository has JSON with comments for other tools, which kubectl would not apply either.
+        let is_foreign =
+            depth > 0 && source.ends_with(".json") && !String::from_utf8_lossy(&bytes).contains("apiVersion");
+        if is_foreign && manifests.iter().any(|manifest| manifest.object.is_err()) {
+            let unread = Manifest { source, object: Ok(Value::from("")), warning: None };
+            return Ok(Vec::from_iter(Some(unread).filter(|_| filter(&Value::Null))));
+        }
+        return Ok(manifests);
     }
     if depth > DEPTH_MAX {
         return Err(failed(std::io::Error::other(format!("directories are nested more than {DEPTH_MAX} deep"))));

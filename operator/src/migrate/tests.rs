@@ -2,6 +2,7 @@
 
 mod values;
 mod verdicts;
+mod without_mesh;
 
 use super::Outcome::{self, Refused, Unsupported, Warning, Works};
 use super::sources::parse_with;

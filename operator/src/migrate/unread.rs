@@ -39,7 +39,7 @@ pub(super) fn review(document: &Value, source: &str, sources: &[String]) -> Opti
         return None;
     }
     Some(match document["kind"].as_str() {
-        _ if document.to_string().contains("consul.hashicorp.com/") => {
+        _ if configures_sidecars(document) => {
             Unread::Blocking(format!("has annotations of consul-k8s for objects that another tool creates: {RENDER}"))
         }
         _ if document.is_null() => Unread::Skipped(format!("{source}: a template; {RENDER}")),
@@ -48,6 +48,21 @@ pub(super) fn review(document: &Value, source: &str, sources: &[String]) -> Opti
         }
         _ => Unread::Skipped(format!("{source}: a document without apiVersion and kind")),
     })
+}
+
+/// Whether it has an annotation of consul-k8s that may make a pod's sidecar differ from what the input shows.
+fn configures_sidecars(document: &Value) -> bool {
+    // Its pods are those of the Deployment that it names, and it only marks them as canary or stable.
+    if document["kind"] == "Rollout" && document["spec"]["workloadRef"].is_object() {
+        return false;
+    }
+
+    let declines = |annotation: &str| {
+        let value =
+            annotation.strip_prefix("connect-inject").map(|rest| rest.trim_start_matches(['"', '\\', '\'', ':', ' ']));
+        value.is_some_and(|value| value.starts_with("false"))
+    };
+    !document.to_string().split("consul.hashicorp.com/").skip(1).all(declines)
 }
 
 fn kustomization(document: &Value, source: &str, sources: &[String]) -> Option<Unread> {

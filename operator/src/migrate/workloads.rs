@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use kube::ResourceExt;
 use lictor_crds::v1alpha1::Redirect;
+use lictor_peering::mesh::target_datacenter;
 
 use super::input::{Input, Workload};
 use super::mesh::{ALLOW_FIX, Mesh};
@@ -95,6 +96,9 @@ pub(super) fn review<'a>(input: &'a Input, meshes: &[Mesh<'_>], findings: &mut [
             for (name, datacenter) in placed_upstreams {
                 meshes[mesh].review_remote(&format!("the upstream {name:?}"), &datacenter, input, finding);
             }
+            for (host, peer) in hosts_at_peers(workload) {
+                meshes[mesh].review_remote(&format!("the name {host}"), &target_datacenter(&peer), input, finding);
+            }
         }
         review.warnings.into_iter().for_each(|warning| finding.note(Outcome::Warning, warning));
     }
@@ -103,7 +107,9 @@ pub(super) fn review<'a>(input: &'a Input, meshes: &[Mesh<'_>], findings: &mut [
         let mesh = &meshes[member.mesh];
         let unreachable = unreachable_services(input, mesh, member, &members, &called);
         let warnings = denied_upstreams(mesh, member).chain(unreachable).chain(behind_ingress(input, mesh, member));
-        for warning in warnings.chain(calls_envoy(member.workload)) {
+        for warning in
+            warnings.chain(calls_envoy(member.workload)).chain(misnamed_upstreams(input, mesh, member, &members))
+        {
             findings[member.workload.at].note(Outcome::Warning, warning);
         }
     }
@@ -113,6 +119,33 @@ pub(super) fn review<'a>(input: &'a Input, meshes: &[Mesh<'_>], findings: &mut [
         }
     }
     members
+}
+
+/// The names `SERVICE.virtual.PEER.consul` and `SERVICE.service.PEER.peer.consul` in a pod's spec, each with its peer.
+fn hosts_at_peers(workload: &Workload) -> BTreeSet<(String, String)> {
+    let spec = serde_json::json!(workload.pod.spec).to_string();
+    let hosts = spec.split(|letter: char| !letter.is_ascii_alphanumeric() && !"-.".contains(letter));
+
+    let at_peer = |host: &str| match Vec::from_iter(host.split('.'))[..] {
+        [.., "virtual", peer, "consul"] | [.., peer, "peer", "consul"] => Some((host.to_owned(), peer.to_owned())),
+        _ => None,
+    };
+    hosts.filter_map(at_peer).collect()
+}
+
+/// The upstreams that have a workload's name, where that workload joins under another.
+fn misnamed_upstreams(input: &Input, mesh: &Mesh<'_>, member: &Member<'_>, members: &[Member<'_>]) -> Vec<String> {
+    let warning = |upstream: &String| {
+        let namesake = members.iter().find(|other| input.objects[&other.workload.at].name == *upstream)?;
+        Some(format!(
+            "no service has the name of its upstream {upstream:?}: that workload joins as {}",
+            namesake.services.join(", ")
+        ))
+    };
+
+    let unknown =
+        member.upstreams.iter().filter(|name| !mesh.observed.claims.contains_key(*name) && !mesh.mentions(name));
+    unknown.filter_map(warning).collect()
 }
 
 /// A bare pod of a cluster has the sidecar that a template only requests.

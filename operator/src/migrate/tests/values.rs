@@ -48,7 +48,8 @@ fn access_is_allowed_by_default_only_where_it_was() {
         r#"server: {extraConfig: '{"acl": {"enabled": true}}'}"#,
         "server: {enabled: false}",
     ] {
-        assert_eq!(convert(text).0["acl"], Value::Null, "{text}");
+        let spec = convert(text).0;
+        assert!(spec.is_object() && spec["acl"]["defaultPolicy"].is_null(), "{text}");
     }
     for restriction in ["k8sAllowNamespaces: []", "namespaceSelector: '{{ .Values.a }}'", "k8sDenyNamespaces: 5"] {
         assert_eq!(convert(&format!("connectInject: {{{restriction}}}")).0["inject"], Value::Null);
@@ -106,9 +107,12 @@ fn release_is_read_as_its_tool_installs_it() {
         convert(&object("Application", &format!("{{source: {{chart: consul, helm: {{parameters: [{parameter}]}}}}}}")))
             .0
     };
-    assert_eq!((&argo(false)["acl"]["defaultPolicy"], &argo(true)["acl"]), (&json!("allow"), &Value::Null));
+    assert_eq!(
+        (&argo(false)["acl"]["defaultPolicy"], &argo(true)["acl"]["defaultPolicy"]),
+        (&json!("allow"), &Value::Null)
+    );
     let flux = |fields: &str| object("HelmRelease", &format!("{{chart: {{spec: {{chart: consul, {fields}}}}}}}"));
-    for (version, agents) in [("0.49.0", json!({ "enabled": true })), ("1.0.0", Value::Null)] {
+    for (version, agents) in [("0.49.0", json!({})), ("1.0.0", Value::Null)] {
         assert_eq!(convert(&flux(&format!("version: {version}"))).0["nodeAgents"], agents);
     }
     assert_worst(&flux("valuesFiles: [values.yaml, prod.yaml]"), Refused, "more values are in prod.yaml:");

@@ -22,6 +22,10 @@ pub(in crate::migrate) struct Conversion {
     pub label_command: Option<String>,
     /// What replaces `RELEASE-consul` in the names of the release's objects.
     pub full_name: Option<String>,
+    /// Where the datacenter is installed.
+    pub namespace: String,
+    pub(super) is_before_1_0: bool,
+    pub(super) has_tls: bool,
     /// `global.enabled`, which `"-"` stands for.
     inherited: bool,
 }
@@ -39,18 +43,33 @@ pub(super) enum Shape {
 }
 
 impl Conversion {
-    pub(super) fn new(rest: Value) -> Self {
+    pub(super) fn new(rest: Value, is_before_1_0: bool) -> Self {
         let chart = json!({ "datacenter": { "name": "dc1", "spec": { "profile": "ConsulK8s" } } });
         let full_name = rest["fullnameOverride"].as_str().or(rest["global"]["name"].as_str()).map(str::to_owned);
-        let mut conversion = Self { rest, chart, notes: Vec::new(), label_command: None, full_name, inherited: true };
+        let mut conversion = Self {
+            rest,
+            chart,
+            notes: Vec::new(),
+            label_command: None,
+            full_name,
+            namespace: NAMESPACE.to_owned(),
+            is_before_1_0,
+            has_tls: false,
+            inherited: true,
+        };
         conversion.inherited = conversion.flag("global.enabled").unwrap_or(true);
         conversion
     }
 
-    /// The manifest that the chart would render.
+    /// The ConsulDatacenter as it is once it has taken over.
     pub(in crate::migrate) fn datacenter(&self) -> Value {
         let datacenter = &self.chart["datacenter"];
-        json!({ "metadata": { "name": datacenter["name"], "namespace": NAMESPACE }, "spec": datacenter["spec"] })
+        let mut spec = datacenter["spec"].clone();
+        if let Some(agents) = spec.get_mut("nodeAgents") {
+            agents["enabled"] = true.into();
+        }
+
+        json!({ "metadata": { "name": datacenter["name"], "namespace": self.namespace }, "spec": spec })
     }
 
     pub(super) fn note(&mut self, result: Outcome, key: &str, message: impl Into<String>) {
@@ -70,14 +89,14 @@ impl Conversion {
     pub(super) fn read(&mut self, key: &str, shape: Shape) -> Option<Value> {
         let value = self.take(key)?;
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        if text.contains("{{") {
-            self.note(Outcome::Warning, key, "is a template, so it is left out");
+        if let Some(cause) = placeholder(&text) {
+            self.note(Outcome::Refused, key, cause);
             return None;
         }
+
         let read = match shape {
             Shape::Flag => parse_bool(&text).map(Value::from).ok_or_else(|| "expected true or false".to_owned()),
             Shape::Number => text.parse::<u16>().map(Value::from).map_err(|_| "expected a number".to_owned()),
-            Shape::Text if text.contains("${") => Err("substitute its variable first".to_owned()),
             Shape::Text => Ok(text.into()),
             Shape::Yaml => structured(value),
             Shape::Strings => structured(value).map(stringified),
@@ -136,6 +155,21 @@ impl Conversion {
             OperatorSettings::from_environment(|name| (name != "LICTOR_LISTEN").then(|| "lictor".to_owned()));
         let ignored = check_spec(&datacenter, &settings.map_err(|error| error.to_string())?);
         ignored.map_err(|error| error.to_string())?.pop().map_or(Ok(()), Err)
+    }
+}
+
+/// What to do about a value that another tool replaces before or while Helm reads it.
+pub(super) fn placeholder(text: &str) -> Option<&'static str> {
+    let is_variable = |rest: &str| rest.starts_with(|first: char| first.is_ascii_uppercase() || "{(".contains(first));
+
+    if text.contains("ENC[") || text.contains("$ANSIBLE_VAULT") {
+        Some("is encrypted: decrypt it first")
+    } else if ["{{", "{%", "<path:", "ref+"].iter().any(|mark| text.contains(mark)) {
+        Some("is a template: substitute it first")
+    } else if text.split('$').skip(1).any(is_variable) {
+        Some("substitute its variable first")
+    } else {
+        None
     }
 }
 

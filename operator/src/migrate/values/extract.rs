@@ -2,63 +2,106 @@
 
 use serde_json::{Value, json};
 
+use super::wrappers::{self, Wrapper};
 use crate::migrate::documents;
 use crate::migrate::sources::is_object;
 
 /// Keys that the values of other charts lack.
 const DISTINCTIVE: &str = "/connectInject /syncCatalog /meshGateway /ingressGateways /terminatingGateways \
     /externalServers /global/datacenter /global/acls /global/gossipEncryption /global/secretsBackend /global/federation \
-    /global/peering /server/bootstrapExpect";
+    /global/peering /server/bootstrapExpect /server/exposeGossipAndRPCPorts /client/exposeGossipPorts";
 /// Sections that other charts have too.
 const COMMON: [&str; 5] = ["global", "server", "client", "ui", "dns"];
+/// The chart's remaining keys at the top.
+const RARE: &str = "fullnameOverride nameOverride apiGateway controller webhookCertManager prometheus \
+    telemetryCollector tests";
+/// Keys of Bitnami's chart of the same name.
+const OF_OTHER_CHART: [&str; 5] = ["replicaCount", "datacenterName", "persistence", "gossipKey", "localConfig"];
 /// Limits the lists and the nesting that a parameter such as `a[9].b` creates.
 const PARAMETER_MAX: usize = 64;
 
 /// The values of one document.
+#[derive(Default)]
 pub(in crate::migrate) struct Layer {
     pub values: Value,
-    /// The name of the HelmRelease or Application that has them.
+    /// The name of the HelmRelease, Application or the like that has them.
     pub release: Option<String>,
+    /// The namespace of that release.
+    pub namespace: Option<String>,
     /// The files, ConfigMaps and Secrets with its other values.
     pub references: Vec<String>,
+    /// Whether those files win against its own values.
+    pub yields_to_files: bool,
     /// Whether it names a version of the chart before 1.0, which has other defaults.
     pub is_before_1_0: bool,
+    /// Why it cannot be converted.
+    pub problems: Vec<String>,
 }
 
 /// Whether a document among other manifests is known to configure consul-k8s.
 pub(in crate::migrate) fn is_of_consul(document: &Value) -> bool {
-    if is_object(document) {
-        return chart_settings(document).is_some();
+    if !matches!(wrappers::of(document), Ok(None)) {
+        return true;
     }
-    let names_consul = |key: &str| document["global"][key].as_str().is_some_and(|it| it.contains("consul"));
-    is_distinctive(document) || has_sections(&document["consul"]) || names_consul("name") || names_consul("image")
+    if is_object(document) {
+        return false;
+    }
+
+    let names_consul = |key: &str| document["global"][key].as_str().is_some_and(|name| name.contains("consul"));
+    let has_only_agents =
+        document["server"].is_object() && document["client"].is_object() && has_only_own_keys(document);
+    is_distinctive(document)
+        || has_sections(&document["consul"])
+        || names_consul("name")
+        || names_consul("image")
+        || has_only_agents
 }
 
 impl Layer {
     /// `None` for a document without values.
     pub(in crate::migrate) fn of(document: &Value) -> Result<Option<Self>, String> {
-        if !is_object(document) {
-            let file = |values| Self { values, release: None, references: Vec::new(), is_before_1_0: false };
-            return Ok(own_values(document).map(file));
+        let (mut layer, given) = match wrappers::of(document)? {
+            Some(wrapper) => Self::of_release(wrapper)?,
+            None if is_object(document) => return Ok(None),
+            None => {
+                let Some(values) = own_values(document) else { return Ok(None) };
+                (Self { values, ..Self::default() }, document.clone())
+            }
+        };
+
+        if given.get("sops").is_some() || document.get("sops").is_some() {
+            layer.problems.push("is encrypted by SOPS: decrypt it first".to_owned());
         }
-        let Some((settings, version)) = chart_settings(document) else { return Ok(None) };
-        let inline = ["valuesObject", "values", "valuesContent"].into_iter().find_map(|key| settings.get(key));
-        let mut values = structured(inline.cloned().unwrap_or_default())?;
-        for parameter in settings["parameters"].as_array().into_iter().flatten() {
-            let name = parameter["name"].as_str().unwrap_or_default();
-            *parameter_slot(&mut values, name).ok_or_else(|| format!("invalid parameter {name:?}"))? =
-                parameter_value(parameter);
+        if let Some(key) = OF_OTHER_CHART.iter().find(|key| layer.values.get(key).is_some()) {
+            layer.problems.push(format!("has {key}, so it is of another chart than HashiCorp's, such as Bitnami's"));
         }
-        let lists =
-            ["valueFiles", "valuesFrom", "fileParameters"].into_iter().filter_map(|key| settings[key].as_array());
-        // Flux lists the chart's own defaults among these.
-        let of_flux = settings["chart"]["spec"]["valuesFiles"].as_array().into_iter().flatten();
-        let files = lists.flatten().chain(of_flux.filter(|it| **it != "values.yaml"));
-        let references = files.filter_map(|it| it.as_str().or(it["name"].as_str())).map(str::to_owned).collect();
-        let is_before_1_0 =
-            version.as_str().is_some_and(|it| it.trim_start_matches(['v', '~', '^', '=']).starts_with("0."));
-        let release = Some(document["metadata"]["name"].as_str().unwrap_or_default().to_owned());
-        Ok(Some(Self { values: own_values(&values).unwrap_or_else(|| json!({})), release, references, is_before_1_0 }))
+        Ok(Some(layer))
+    }
+
+    /// Also returns the values as the release has them.
+    fn of_release(wrapper: Wrapper) -> Result<(Self, Value), String> {
+        let mut given = json!({});
+        for inline in wrapper.inline {
+            match structured(inline)? {
+                Value::Null => {}
+                inline @ Value::Object(_) => merge(&mut given, &inline),
+                _ => return Err("its values are no map: substitute or decrypt them first".to_owned()),
+            }
+        }
+        for (name, value) in wrapper.parameters {
+            *parameter_slot(&mut given, &name).ok_or_else(|| format!("invalid parameter {name:?}"))? = value;
+        }
+
+        let layer = Self {
+            values: own_values(&given).unwrap_or_else(|| given.clone()),
+            release: Some(wrapper.name),
+            namespace: wrapper.namespace,
+            references: wrapper.references,
+            yields_to_files: wrapper.yields_to_files,
+            is_before_1_0: wrapper.version.trim_start_matches(['v', '~', '^', '=']).starts_with("0."),
+            problems: wrapper.problems,
+        };
+        Ok((layer, given))
     }
 }
 
@@ -88,7 +131,7 @@ pub(super) fn child<'a>(parent: &'a mut Value, key: &str) -> &'a mut Value {
     &mut parent[key]
 }
 
-fn is_distinctive(values: &Value) -> bool {
+pub(super) fn is_distinctive(values: &Value) -> bool {
     DISTINCTIVE.split_whitespace().any(|pointer| values.pointer(pointer).is_some())
 }
 
@@ -96,10 +139,15 @@ fn has_sections(values: &Value) -> bool {
     is_distinctive(values) || COMMON.iter().any(|key| values[key].is_object())
 }
 
+fn has_only_own_keys(values: &Value) -> bool {
+    let is_own = |key: &String| COMMON.contains(&key.as_str()) || RARE.split_whitespace().any(|rare| rare == key);
+    values.as_object().is_some_and(|fields| !fields.is_empty() && fields.keys().all(is_own))
+}
+
 /// An umbrella chart has them under `consul`, and shares its own `global` with them.
 fn own_values(values: &Value) -> Option<Value> {
     if !has_sections(&values["consul"]) {
-        return has_sections(values).then(|| values.clone());
+        return Some(values.clone()).filter(|values| has_sections(values) || has_only_own_keys(values));
     }
     let mut own = values["consul"].clone();
     if values["global"].is_object() {
@@ -108,40 +156,8 @@ fn own_values(values: &Value) -> Option<Value> {
     Some(own)
 }
 
-/// The part of a HelmRelease, HelmChart or Application that configures the chart, if that is consul-k8s', and the chart's version.
-fn chart_settings(object: &Value) -> Option<(&Value, &Value)> {
-    let is_chart = |name: &Value| {
-        let last = name.as_str().and_then(|it| it.trim_end_matches(".git").rsplit('/').next());
-        matches!(last, Some("consul" | "consul-helm" | "consul-k8s"))
-    };
-    let spec = &object["spec"];
-    match object["kind"].as_str()? {
-        "HelmRelease" | "HelmChart" => {
-            let names =
-                [&spec["chart"]["spec"]["chart"], &spec["chart"]["name"], &spec["chart"], &spec["chartRef"]["name"]];
-            let version = ["/chart/spec/version", "/chart/version"].into_iter().find_map(|path| spec.pointer(path));
-            (names.into_iter().any(is_chart) || is_distinctive(&spec["values"]))
-                .then_some((spec, version.unwrap_or(&spec["version"])))
-        }
-        "Application" => {
-            let mut sources = spec["sources"].as_array().into_iter().flatten().chain([&spec["source"]]);
-            let is_local = |it: &Value| is_chart(&it["path"]) && it["helm"].is_object();
-            let source = sources.find(|it| is_chart(&it["chart"]) || is_chart(&it["repoURL"]) || is_local(it))?;
-            // The revision of a local chart is that of the user's repository.
-            Some((&source["helm"], if is_local(source) { &Value::Null } else { &source["targetRevision"] }))
-        }
-        _ => None,
-    }
-}
-
-/// Argo CD passes a parameter to `helm --set`, which reads booleans, unless it has `forceString`.
-fn parameter_value(parameter: &Value) -> Value {
-    let flag = parameter["value"].as_str().and_then(|it| it.to_ascii_lowercase().parse::<bool>().ok());
-    flag.filter(|_| parameter["forceString"] != true).map_or_else(|| parameter["value"].clone(), Value::Bool)
-}
-
 /// The value that a name of `helm --set` stands for.
-fn parameter_slot<'a>(mut slot: &'a mut Value, name: &str) -> Option<&'a mut Value> {
+pub(super) fn parameter_slot<'a>(mut slot: &'a mut Value, name: &str) -> Option<&'a mut Value> {
     if name.matches('.').count() > PARAMETER_MAX {
         return None;
     }

@@ -3,7 +3,6 @@
 use lictor_peering::names::is_label;
 use serde_json::{Value, json};
 
-use super::NAMESPACE;
 use super::conversion::Conversion;
 use super::conversion::Shape::{Number, Strings, Text, Yaml};
 use super::extract::{child, merge};
@@ -12,6 +11,8 @@ use crate::migrate::Outcome::{Refused, Unsupported, Warning};
 
 /// The port of the mesh gateway's Service.
 const MESH_PORT: u64 = 443;
+pub(super) const FEDERATION: &str = "Lictor cannot join Consul's federation: peer with it, or move all datacenters and \
+                                     set spec.federation before you install";
 
 pub(super) fn class(values: &mut Conversion) {
     const CLASS: &str = "connectInject.apiGateway.managedGatewayClass";
@@ -40,9 +41,7 @@ pub(super) fn convert(values: &mut Conversion) {
             values.set("spec.gateways.mesh.federation", true);
         }
         values.take("global.federation");
-        let message = "Lictor cannot join Consul's federation: peer with it, or move all datacenters and set \
-                       spec.federation before you install";
-        values.note(Unsupported, "global.federation", message);
+        values.note(Unsupported, "global.federation", FEDERATION);
     }
 }
 
@@ -72,9 +71,8 @@ fn listed(values: &mut Conversion, kind: &str) {
             if !fixed.is_empty() && parameters["service"]["type"] != "ClusterIP" {
                 parameters["service"]["nodePorts"] = fixed.into();
             }
-            let message = format!(
-                "gets the new Service {NAMESPACE}/{name}, with a new address and the ports of its IngressGateway"
-            );
+            let message =
+                format!("gets the new Service {name}, with a new address and the ports of its IngressGateway");
             values.note(Warning, &key, message);
         }
         gateways.push(json!({ "name": name, "parameters": parameters }));

@@ -16,12 +16,14 @@ const SYSTEM: [&str; 2] = ["kube-system", "kube-public"];
 /// What the default of its `namespaceSelector` excludes besides.
 const ADD_ONS: [&str; 4] = ["local-path-storage", "openebs", "gmp-system", "gke-managed-cim"];
 
-pub(super) fn convert(values: &mut Conversion) {
+/// Returns whether the release injects sidecars.
+pub(super) fn convert(values: &mut Conversion) -> bool {
     if values.section("global.openshift", Some(false)) {
         values.set("platform", "openshift");
     }
     let has_metrics = values.section("global.metrics", Some(false));
-    if values.section("connectInject", Some(true)) {
+    let has_mesh = values.section("connectInject", Some(true));
+    if has_mesh {
         if values.flag("connectInject.metrics.defaultEnabled").unwrap_or(has_metrics) {
             values.set("spec.inject.metrics", true);
         }
@@ -31,6 +33,8 @@ pub(super) fn convert(values: &mut Conversion) {
     if values.section("syncCatalog", Some(false)) {
         sync(values);
     }
+
+    has_mesh
 }
 
 fn injection(values: &mut Conversion) {
@@ -86,7 +90,8 @@ fn sync(values: &mut Conversion) {
     if values.flag("syncCatalog.toK8S") != Some(false) {
         values.set("spec.sync.toKubernetes", json!({}));
         values.carry("syncCatalog", "spec.sync.toKubernetes", &[("k8sPrefix", "prefix", Text)]);
-        let message = format!("the Services appear in {NAMESPACE}, unless you set spec.sync.toKubernetes.namespace");
+        let message =
+            "the Services appear in the datacenter's namespace, unless you set spec.sync.toKubernetes.namespace";
         values.note(Warning, "syncCatalog.toK8S", message);
     }
 }

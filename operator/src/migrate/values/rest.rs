@@ -2,8 +2,9 @@
 
 use serde_json::Value;
 
-use super::conversion::{Conversion, is_unset};
-use crate::migrate::Outcome::{self, Unsupported, Warning, Works};
+use super::conversion::{Conversion, is_unset, placeholder};
+use super::defaults::is_default;
+use crate::migrate::Outcome::{self, Refused, Unsupported, Warning, Works};
 
 /// Sections that are off by default, and what happens if they are enabled.
 const FEATURES: &[(&str, Outcome, &str)] = &[
@@ -93,10 +94,18 @@ pub(super) fn report(values: &mut Conversion) {
 }
 
 fn leaves(values: &mut Conversion, key: &str, value: &Value) {
-    if is_unset(value) || value.as_array().is_some_and(Vec::is_empty) {
+    if is_unset(value) || value.as_array().is_some_and(Vec::is_empty) || is_default(key, value) {
         return;
     }
-    match (ADVICE.iter().find(|(end, _)| key.ends_with(end)), value) {
+
+    let advice = ADVICE.iter().find(|(end, _)| key.ends_with(end));
+    // It may stand for a whole section, with any of the keys that were taken for absent.
+    if let (None, Some(cause)) = (advice, value.as_str().and_then(placeholder)) {
+        return values.note(Refused, key, cause);
+    }
+
+    match (advice, value) {
+        (Some(_), Value::Object(fields)) if fields.values().all(is_unset) => {}
         (Some((_, advice)), _) => values.note(Warning, key, *advice),
         (None, Value::Object(fields)) => {
             fields.iter().for_each(|(field, it)| leaves(values, &format!("{key}.{field}"), it))

@@ -4,7 +4,8 @@ use lictor_peering::names::is_label;
 use serde_json::{Map, Value, json};
 
 use super::conversion::Shape::{Number, Strings, Text, Yaml};
-use super::conversion::{Conversion, Shape};
+use super::conversion::{Conversion, Shape, placeholder};
+use super::gateways::FEDERATION;
 use crate::k8s::quantity;
 use crate::migrate::Outcome::{Refused, Unsupported, Warning};
 
@@ -24,7 +25,12 @@ const SECRET_WORDS: [&str; 5] = ["token", "secret", "private", "password", "encr
 /// Leaves room for the suffixes of the datacenter's objects.
 const NAME_MAX: usize = 30;
 
-pub(super) fn convert(values: &mut Conversion) {
+/// The keys of Consul's configuration that join it to other datacenters.
+const FEDERATION_KEYS: [&str; 5] =
+    ["primary_datacenter", "acl_datacenter", "primary_gateways", "retry_join_wan", "start_join_wan"];
+
+/// Returns whether the release has servers.
+pub(super) fn convert(values: &mut Conversion) -> bool {
     name(values);
     let has_servers = values.section("server", None);
     if !has_servers {
@@ -34,7 +40,7 @@ pub(super) fn convert(values: &mut Conversion) {
             "pods join only servers that the operator runs, so the output has its own",
         );
     }
-    acls(values, has_servers);
+    let has_managed_acls = acls(values, has_servers);
     if let Some(replicas) = values.read("server.replicas", Number).and_then(|it| it.as_u64()) {
         let odd = (replicas | 1).min(5);
         values.set("spec.servers.replicas", odd);
@@ -59,7 +65,10 @@ pub(super) fn convert(values: &mut Conversion) {
         );
     }
     expose(values);
+    dns(values, has_managed_acls);
     extra_config(values);
+
+    has_servers
 }
 
 fn name(values: &mut Conversion) {
@@ -79,12 +88,19 @@ fn name(values: &mut Conversion) {
     }
 }
 
-/// Allows by default only where Consul is known to have done so.
-fn acls(values: &mut Conversion, has_servers: bool) {
+/// Allows by default only where Consul is known to have done so. Returns whether the chart manages the ACLs.
+fn acls(values: &mut Conversion, has_servers: bool) -> bool {
     const KEY: &str = "global.acls.manageSystemACLs";
-    // The chart takes any string for true, even "false".
-    let is_managed =
-        [KEY, "global.bootstrapACLs"].map(|key| values.take(key).is_some_and(|it| it != false)).contains(&true);
+    let mut is_managed = false;
+    for key in [KEY, "global.bootstrapACLs"] {
+        let Some(value) = values.take(key) else { continue };
+        if let Some(cause) = placeholder(&value.to_string()) {
+            values.note(Refused, key, cause);
+        }
+        // The chart takes any string for true, even "false".
+        is_managed |= value != false;
+    }
+
     let config = values.peek("server.extraConfig").to_string();
     let loads_files = values.peek("server.extraVolumes").as_array().is_some_and(|it| !it.is_empty());
     if is_managed {
@@ -97,10 +113,31 @@ fn acls(values: &mut Conversion, has_servers: bool) {
             "is off, so anyone who reaches the API may write, and calls need no intention: remove spec.acl to deny";
         values.note(Warning, KEY, message);
     }
+
+    is_managed
+}
+
+fn dns(values: &mut Conversion, has_managed_acls: bool) {
+    let is_enabled = match values.flag("dns.enabled") {
+        Some(is_enabled) => is_enabled,
+        None if values.is_before_1_0 => values.section("dns", None),
+        None => values.peek("connectInject.transparentProxy.defaultEnabled") != false,
+    };
+    if !is_enabled {
+        values.take("dns");
+        return;
+    }
+
+    values.set("spec.dns.enabled", true);
+    // For DNS, the chart lets the anonymous token read services and nodes. Programs rely on that too.
+    if has_managed_acls {
+        values.set("spec.acl.anonymousRead", true);
+    }
 }
 
 fn expose(values: &mut Conversion) {
-    if !values.section("global.tls", Some(false)) || values.flag("global.tls.httpsOnly") == Some(false) {
+    values.has_tls = values.section("global.tls", Some(false));
+    if !values.has_tls || values.flag("global.tls.httpsOnly") == Some(false) {
         values.set("spec.expose.http", true);
     }
     let lists = ["DNS", "IP"].map(|kind| values.read(&format!("global.tls.serverAdditional{kind}SANs"), Yaml));
@@ -126,9 +163,6 @@ fn expose(values: &mut Conversion) {
             );
         }
     }
-    if values.section("dns", None) {
-        values.set("spec.dns.enabled", true);
-    }
 }
 
 fn extra_config(values: &mut Conversion) {
@@ -152,7 +186,13 @@ fn extra_config(values: &mut Conversion) {
     for (field, value) in config {
         let key = format!("{KEY}.{field}");
         let text = format!("{field} {value}").to_ascii_lowercase();
-        if text.contains("vault") || text.contains("aws-pca") {
+        let own = values.chart["datacenter"]["spec"]["datacenter"].as_str().unwrap_or("dc1");
+        if FEDERATION_KEYS.contains(&field.as_str()) {
+            // A lone datacenter is its own primary.
+            if value != own && value != json!([]) {
+                values.note(Unsupported, &key, FEDERATION);
+            }
+        } else if text.contains("vault") || text.contains("aws-pca") {
             values.note(Unsupported, &key, "set the issuer by spec.meshIssuerRef or 'lictor connect ca set-config'");
         } else if SECRET_WORDS.iter().any(|word| text.contains(word)) {
             values.note(Warning, &key, "is left out, because it may hold a secret");
