@@ -9,7 +9,8 @@ use crate::output::OutputFlags;
 use crate::tap::pods::Targeted;
 use crate::tap::{TapFlags, TopFlags};
 use crate::{
-    approve, backup, dns, doctor, inject, intentions, migrate, peer, recover, release, rotate, run, traffic, ui, why,
+    adopt, approve, backup, dns, doctor, inject, intentions, migrate, peer, recover, release, rotate, run, traffic, ui,
+    why,
 };
 
 const NAME: &str = "kubectl lictor";
@@ -95,6 +96,11 @@ pub(crate) enum Verb {
     /// Prepare a migration from consul-k8s
     #[command(subcommand)]
     Migrate(migrate::Verb),
+    /// Move a running Consul of its Helm chart into the datacenter, with its data and its addresses
+    ///
+    /// Prints its plan, and changes nothing without --yes. Exits with 2 if you must do something first. After an
+    /// interruption, run it again.
+    Adopt(adopt::Flags),
     /// Print the plugin's version
     Version,
 }

@@ -9,9 +9,11 @@
 //! Invariants
 //! - It acts with the user's kubeconfig, and does nothing that `kubectl` could not.
 //! - The operator carries out every operation, so one that outlasts this process or its timeout still completes.
+//!   Only `adopt` acts itself, because the operator has no rights in Consul's release. It continues where it stopped.
 //! - A destructive verb asks on a terminal, and refuses elsewhere unless it has `--yes`.
 //! - No token is printed or put on a command line.
 
+mod adopt;
 mod approve;
 mod arguments;
 mod backup;
@@ -101,6 +103,7 @@ async fn dispatch(Arguments { kube, verb }: Arguments, note: Note) -> Result<Rep
         Verb::Peer(flags) => peer::run(&kube, note, flags).await,
         Verb::Dns(verb) => dns::run(&connect().await?, verb).await,
         Verb::Migrate(verb) => migrate::run(&kube, note, verb).await,
+        Verb::Adopt(flags) => adopt::run(&connect().await?, flags).await,
         Verb::Version => Ok(Report::text(concat!("Lictor v", env!("CARGO_PKG_VERSION")))),
     }
 }

@@ -9,6 +9,7 @@
 //! The phases of a suite depend on earlier ones and run in order. `README.md` lists the variables that select phases
 //! and keep the cluster. `xtask/src/kubernetes.rs` says which suites the default run includes.
 
+mod adopt;
 mod applications;
 mod calls;
 mod capture;
@@ -416,6 +417,21 @@ fn migration() {
         phase("agents", 700, migration::node_agents::serve_their_nodes),
     ];
     suite::run("migration", CLUSTER, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn adopt() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("consul-image", 300, adopt::setup::build_image),
+        phase("guide", 1200, adopt::guide_moves_vault_with_acls),
+        phase("undo", 2400, adopt::undo_follows_every_step),
+        phase("continue", 900, adopt::command_continues_after_every_step),
+        phase("size", 900, adopt::hundred_thousand_keys_move),
+    ];
+    suite::run("adopt", CLUSTER, &phases);
 }
 
 #[test]

@@ -27,6 +27,7 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("peering", "two clusters with the same pod range, joined only by their mesh gateways").full_only(),
     Suite::new("wan_gateways", "the same two clusters federate through their mesh gateways").full_only(),
     Suite::new("migration", "the move from consul-k8s, the check's verdicts, zones, node agents").full_only(),
+    Suite::new("adopt", "a real Consul without a mesh moves under Vault and other clients, and back").full_only(),
     Suite::new("issuers", "cert-manager and Vault sign the mesh CA under traffic").full_only(),
     Suite::new("ipv6", "a cluster with IPv6 only; cert-manager").full_only(),
     Suite::new("dual_stack", "a dual-stack cluster; Multus").full_only(),

@@ -222,15 +222,17 @@ struct Verified {
     contents: Contents,
     /// For a Consul snapshot, a summary of what a restore would import.
     summary: Vec<String>,
+    /// The rows for which a restore would fail.
+    obstacles: Vec<String>,
 }
 
 fn verified(path: &Path) -> Result<Verified, ArchiveError> {
     match container::verify(File::open(path)?) {
         Err(ArchiveError::OfConsul) => {
             let Carried { contents, tally, .. } = carried(path)?;
-            Ok(Verified { contents, summary: tally.lines() })
+            Ok(Verified { contents, summary: tally.lines(), obstacles: tally.obstacles().to_vec() })
         }
-        verified => Ok(Verified { contents: verified?, summary: Vec::new() }),
+        verified => Ok(Verified { contents: verified?, summary: Vec::new(), obstacles: Vec::new() }),
     }
 }
 
@@ -284,7 +286,8 @@ async fn restore(api: &Api, path: &Path) -> Result<Output, Failure> {
 
 fn inspect(flags: &InspectFlags) -> Result<Output, Failure> {
     opened(&flags.file)?;
-    let Verified { contents, summary } = verified(&flags.file).map_err(Failure::because("Error reading snapshot"))?;
+    let Verified { contents, summary, obstacles } =
+        verified(&flags.file).map_err(Failure::because("Error reading snapshot"))?;
     let mut sections: Vec<_> = contents.sections.iter().filter(|(_, size)| size.rows > 0).collect();
     sections.sort_by(|(one, a), (other, b)| b.bytes.cmp(&a.bytes).then_with(|| one.cmp(other)));
     let total: u64 = sections.iter().map(|(_, size)| size.bytes).sum();
@@ -308,6 +311,9 @@ fn inspect(flags: &InspectFlags) -> Result<Output, Failure> {
         }
         if !summary.is_empty() {
             report["Restore"] = summary.into();
+        }
+        if !obstacles.is_empty() {
+            report["Obstacles"] = obstacles.into();
         }
         return Output::json(&report, 3);
     }

@@ -232,7 +232,8 @@ impl Names {
     }
 
     /// Labels of the node agents' pods.
-    pub(crate) fn node_agent_labels(&self) -> BTreeMap<String, String> {
+    #[doc(hidden)]
+    pub fn node_agent_labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.labels();
         labels.insert("app.kubernetes.io/component".to_owned(), "agent".to_owned());
         labels
@@ -243,8 +244,9 @@ impl Names {
         self.selector().iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
     }
 
-    /// Labels of every object.
-    pub(crate) fn labels(&self) -> BTreeMap<String, String> {
+    /// Labels of every object. They also select the servers that take requests.
+    #[doc(hidden)]
+    pub fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.selector();
         labels.insert(MANAGED_BY.to_owned(), FIELD_MANAGER.to_owned());
         labels

@@ -1,0 +1,230 @@
+//! `adopt`: moves a running Consul of its Helm chart into a datacenter, with its data and its addresses.
+//!
+//! ```text
+//! rehearse ─> fence Consul ─> import ─> compare ─> wait for old locks ─┬─> switch Services ─> replace node agents
+//!             └────────── a failure lifts the fence ───────────────────┘
+//! ```
+//!
+//! Invariants
+//! - Consul and Lictor never both accept clients.
+//! - Nothing is imported once a client may have written to Lictor.
+//! - Each step can run again, and what undoes it is stored before it begins.
+//! - No volume of Consul is touched.
+
+mod agent;
+mod callers;
+mod contents;
+mod fence;
+mod gitops;
+mod import;
+mod locks;
+mod obstacles;
+mod plan;
+mod record;
+mod registrations;
+mod release;
+mod switch;
+mod undo;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::cluster::Cluster;
+use crate::datacenter::Datacenter;
+use crate::servers::Servers;
+use crate::{Error, Report, Result};
+use agent::Agent;
+use import::Strictness;
+use record::{Record, Stage};
+use release::Release;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Args)]
+pub(crate) struct Flags {
+    /// Carry out the plan.
+    #[arg(short, long)]
+    yes: bool,
+    /// Let Consul serve again. Without --yes, list the writes that this would lose.
+    #[arg(long)]
+    undo: bool,
+    /// Name of Consul's Helm release, if the namespace has several.
+    #[arg(long, value_name = "NAME")]
+    release: Option<String>,
+    /// File with a management token of Consul. Defaults to the token in the release's Secret.
+    #[arg(long, value_name = "FILE")]
+    consul_token_file: Option<PathBuf>,
+    /// How long the holder of a lock whose session has no TTL needs to notice that it has lost the lock.
+    #[arg(long, value_name = "DURATION", value_parser = crate::connection::timeout)]
+    lock_wait: Option<Duration>,
+    /// Replace the keys and services that the datacenter already has.
+    #[arg(long)]
+    replace: bool,
+    /// How long each step may take.
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::connection::timeout)]
+    timeout: Duration,
+}
+
+/// One run of the command.
+struct Adoption<'a> {
+    cluster: &'a Cluster,
+    datacenter: Datacenter,
+    release: Release,
+    flags: Flags,
+    started: Instant,
+}
+
+pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
+    let datacenter = cluster.datacenter().await?;
+    let release = Release::find(cluster, &datacenter.names.namespace, &flags).await?;
+    let mut record = Record::load(cluster, &datacenter, &release).await?;
+    let adoption = Adoption { cluster, datacenter, release, flags, started: Instant::now() };
+
+    if adoption.flags.undo {
+        return undo::run(&adoption, &mut record).await;
+    }
+
+    match record.stage {
+        Stage::Done => Ok(Report::text(adoption.summary())),
+        Stage::Undoing => {
+            Err(Error::new(format!("an undo was interrupted: finish it with {}", adoption.undo_command())))
+        }
+        Stage::Idle => {
+            let plan = plan::Plan::new(&adoption, &record).await?;
+            if !adoption.flags.yes || plan.is_blocked() {
+                return Ok(plan.report());
+            }
+
+            record.begin(&adoption, plan.lock_wait).await?;
+            adoption.carry_out(&mut record).await
+        }
+        _ if adoption.flags.yes => adoption.carry_out(&mut record).await,
+        _ => Ok(Report::text(format!(
+            "An earlier run was interrupted, and clients may reach neither side. Add --yes to continue it, or run {}.",
+            adoption.undo_command()
+        ))
+        .with_code(2)),
+    }
+}
+
+impl Adoption<'_> {
+    async fn carry_out(&self, record: &mut Record) -> Result<Report> {
+        if record.stage == Stage::Copying {
+            let copied = tokio::select! {
+                copied = self.copy(record) => copied,
+                _ = tokio::signal::ctrl_c() => Err(Error::new("interrupted")),
+            };
+            if let Err(error) = copied {
+                return Err(self.roll_back(record, error).await);
+            }
+        }
+
+        self.switch(record).await.map_err(|error| {
+            error.with_fix(&format!(
+                "clients may have written to Lictor, so Consul stays fenced: run this command again, or {}",
+                self.undo_command()
+            ))
+        })?;
+        Ok(Report::text(self.summary()))
+    }
+
+    /// Gives Lictor everything that Consul has acknowledged.
+    async fn copy(&self, record: &mut Record) -> Result<()> {
+        let lictor = Servers::connect(self.cluster, &self.datacenter).await?;
+        let agents = Agent::all(self).await?;
+        let consul = Agent::server(&agents)?;
+
+        // A run that continues must not prolong the interruption.
+        if !fence::is_begun(&agents).await {
+            self.progress("rehearsing the import while Consul serves");
+            import::copy(self, consul, &lictor, Strictness::Rehearsal).await?;
+            switch::prepare_node_agents(self, &agents).await?;
+        }
+        fence::prepare(self, &agents).await?;
+
+        self.progress("fencing Consul; writes fail from now on");
+        fence::restart(self, &agents, true).await?;
+        let fenced = Instant::now();
+
+        self.progress("importing the snapshot");
+        let (held, registrations) = tokio::try_join!(
+            import::copy(self, consul, &lictor, Strictness::Fenced),
+            registrations::read_all(&agents),
+        )?;
+        record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
+        record.registrations = registrations;
+
+        self.wait_for_locks(fenced, record.lock_wait).await;
+        Ok(())
+    }
+
+    async fn switch(&self, record: &mut Record) -> Result<()> {
+        record.save(self, Stage::Switching).await?;
+
+        self.progress("switching the Services");
+        tokio::try_join!(switch::services_to_lictor(self, record), switch::remove_consul_agents(self))?;
+
+        self.progress("registering the agents' services again");
+        registrations::move_to_lictor(self, &record.registrations).await?;
+
+        record.save(self, Stage::Done).await?;
+        self.progress("done");
+        Ok(())
+    }
+
+    /// Lifts the fence after `error`, before any client has reached Lictor.
+    async fn roll_back(&self, record: &mut Record, error: Error) -> Error {
+        self.progress(&format!("{error}; going back"));
+
+        match undo::reopen_consul(self, record).await {
+            Ok(()) => error.with_fix("Consul serves as before"),
+            Err(cause) => error.with_fix(&format!("Consul may be fenced still ({cause}): run {}", self.undo_command())),
+        }
+    }
+
+    /// Waits until no holder can believe in a lock of the side that has accepted no client `since`.
+    async fn wait_for_locks(&self, since: Instant, wait: Duration) {
+        let left = wait.saturating_sub(since.elapsed());
+        if !left.is_zero() {
+            self.progress(&format!("waiting {} s for the old locks to expire", left.as_secs() + 1));
+            sleep_until(since + wait).await;
+        }
+    }
+
+    fn summary(&self) -> String {
+        format!(
+            "Datacenter {} serves the clients of the release {}.\nConsul's servers still run, fenced, so that {} can go \
+             back. Do not upgrade or uninstall that release as it is: it still owns the Services. See \"Remove Consul\" \
+             in the manual.",
+            self.datacenter,
+            self.release.name,
+            self.undo_command()
+        )
+    }
+
+    fn undo_command(&self) -> String {
+        format!("'{}'", self.datacenter.command("adopt --undo"))
+    }
+
+    fn progress(&self, message: &str) {
+        (self.cluster.note)(&format!("[{:>5.1}s] {message}", self.started.elapsed().as_secs_f32()));
+    }
+
+    /// Repeats `attempt` until it succeeds, for at most the timeout of a step.
+    async fn until<T>(&self, what: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+        let deadline = Instant::now() + self.flags.timeout;
+        loop {
+            match attempt().await {
+                Err(error) if error.is_forbidden() => return Err(error),
+                Err(error) if Instant::now() >= deadline => {
+                    return Err(Error::new(format!("timed out waiting for {what}: {error}")));
+                }
+                Err(_) => sleep(POLL_INTERVAL).await,
+                done => return done,
+            }
+        }
+    }
+}

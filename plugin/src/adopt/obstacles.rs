@@ -1,0 +1,157 @@
+//! What would make a client fail, or pass where it must not, after the switch. Pure.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::ResourceExt;
+use lictor_crds::v1alpha1::Decision;
+use serde_json::{Value, json};
+
+use super::contents::string;
+use super::release::{self, Release};
+use crate::datacenter::Datacenter;
+use crate::output::some_of;
+use crate::pods;
+
+/// The status of a member that is alive.
+const ALIVE: u64 = 1;
+
+/// The pods that cannot be fenced.
+pub(super) fn of_pods(release: &Release, pods: &[Pod]) -> Vec<String> {
+    let mut obstacles = Vec::new();
+
+    let replicas = release.servers.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+    let servers = pods.iter().filter(|pod| release::is_server(pod)).count();
+    if servers != replicas as usize {
+        obstacles.push(format!("Consul has {servers} of {replicas} servers: wait until all run"));
+    }
+
+    for pod in pods {
+        let name = pod.name_any();
+        let shares_processes = pod
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.host_pid == Some(true) || spec.share_process_namespace == Some(true));
+
+        if !pods::is_ready(pod) {
+            obstacles.push(format!("pod {name} is not ready, so it cannot be fenced: repair or delete it"));
+        } else if shares_processes || release::config_directory(pod).is_none() {
+            obstacles.push(format!("pod {name} differs from the chart's in its volume config or its process 1"));
+        }
+    }
+
+    obstacles
+}
+
+/// The members that could write past the fence, and that cannot join Lictor.
+pub(super) fn of_members(members: &[Value], nodes: &BTreeSet<String>, datacenters: &[String]) -> Vec<String> {
+    let mut obstacles = Vec::new();
+
+    let alive = members.iter().filter(|member| member["Status"] == ALIVE).map(|member| string(&member["Name"]));
+    let strangers = Vec::from_iter(alive.filter(|name| !nodes.contains(*name)));
+    if !strangers.is_empty() {
+        obstacles.push(format!("Consul has agents outside its release ({}): stop them first", some_of(strangers)));
+    }
+
+    if datacenters.len() > 1 {
+        obstacles.push(format!("Consul federates ({}), and Lictor cannot join that", some_of(datacenters)));
+    }
+
+    obstacles
+}
+
+/// The settings that the datacenter must share with Consul, whose running configuration is `config`.
+pub(super) fn of_settings(datacenter: &Datacenter, config: &Value) -> Vec<String> {
+    let mut obstacles = Vec::new();
+
+    let name = string(&config["Datacenter"]);
+    if name != datacenter.spec.datacenter {
+        obstacles.push(format!("Consul's datacenter is {name}: create the ConsulDatacenter with that spec.datacenter"));
+    }
+
+    let domain = string(&config["DNSDomain"]).trim_end_matches('.');
+    if domain != "consul" {
+        obstacles.push(format!("Consul's DNS domain is {domain}, and Lictor's is always consul"));
+    }
+
+    // Consul 1.11 moved the field. A policy that cannot be read counts as deny.
+    let policy = config["ACLResolverSettings"].get("ACLDefaultPolicy").unwrap_or(&config["ACLDefaultPolicy"]);
+    let allows = config["ACLsEnabled"] == false || policy == "allow";
+    if allows != (datacenter.spec.acl.default_policy == Decision::Allow) {
+        let policy = if allows { "allow" } else { "deny" };
+        let fix = datacenter.patch_command(&json!({"acl": {"defaultPolicy": policy}}));
+        obstacles.push(format!("Consul's default for a request is {policy}, and the datacenter's is not: {fix}"));
+    }
+
+    obstacles
+}
+
+/// What the datacenter lacks to serve the ports of `services`.
+pub(super) fn of_services(datacenter: &Datacenter, release: &Release, services: &[Service]) -> BTreeSet<String> {
+    let Datacenter { spec, status, names, .. } = datacenter;
+    let mut obstacles = BTreeSet::new();
+
+    for service in services {
+        let name = service.name_any();
+        let mut require = |is_met: bool, what: &str, patch: Value| {
+            if !is_met {
+                obstacles.insert(format!("Service {name} serves {what}: {}", datacenter.patch_command(&patch)));
+            }
+        };
+
+        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        let targets = ports.map(|port| match port.target_port.clone().unwrap_or(IntOrString::Int(port.port)) {
+            IntOrString::Int(number) => number.to_string(),
+            IntOrString::String(name) => name,
+        });
+
+        let mut has_tls = false;
+        for target in targets {
+            match target.as_str() {
+                "8500" | "http" => require(spec.expose.http, "plain HTTP", json!({"expose": {"http": true}})),
+                "8501" | "https" => has_tls = true,
+                // The servers' Service has these ports in every release.
+                "8600" | "dns-tcp" | "dns-udp" if name != release.servers.name_any() => {
+                    require(spec.dns.enabled, "DNS", json!({"dns": {"enabled": true}}));
+                }
+                _ => {}
+            }
+        }
+        if name.ends_with("-ui") {
+            require(spec.expose.ui, "the UI", json!({"expose": {"ui": true}}));
+        }
+
+        if has_tls && name == release.servers.name_any() {
+            let host = format!("{name}.{}", names.namespace);
+            let mut extra = BTreeSet::from_iter(spec.tls.extra_names.iter().cloned());
+            let listed = extra.len();
+            extra.extend([name.clone(), host.clone(), format!("{host}.svc"), format!("{host}.svc.cluster.local")]);
+            require(extra.len() == listed, "HTTPS under its names", json!({"tls": {"extraNames": extra}}));
+        }
+
+        let trusted = release.ca.as_deref().map(str::trim);
+        if has_tls && !trusted.zip(status.server_ca.as_ref()).is_some_and(|(trusted, own)| own.contains(trusted)) {
+            obstacles.insert(format!(
+                "clients of HTTPS trust Consul's CA: put tls.crt of the Secret {0}-ca-cert and tls.key of {0}-ca-key \
+                 into one Secret, and name it in spec.tls.caSecretName",
+                release.prefix()
+            ));
+        }
+    }
+
+    obstacles
+}
+
+/// Lictor's node agents serve only plain HTTP, at port 8500.
+pub(super) fn of_node_agents(pods: &[Pod]) -> Option<String> {
+    let agent = release::container(pods.iter().find(|pod| !release::is_server(pod))?)?;
+    let has_tls = agent.ports.iter().flatten().any(|port| port.name.as_deref() == Some("https"));
+
+    if !has_tls {
+        return None;
+    }
+
+    let fix = "point their clients at the servers' Service, and disable client in the release";
+    Some(format!("Consul's node agents serve HTTPS, and Lictor's cannot: {fix}"))
+}

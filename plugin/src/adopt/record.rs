@@ -1,0 +1,127 @@
+//! The progress of an adoption and what undoes it. It is a Secret, because registrations have tokens.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::PostParams;
+use kube::{Api, ResourceExt};
+use serde::{Deserialize, Serialize};
+
+use super::Adoption;
+use super::registrations::Registrations;
+use super::release::{Release, config_directory};
+use crate::cluster::Cluster;
+use crate::datacenter::Datacenter;
+use crate::{Error, Result};
+
+const KEY: &str = "adoption.json";
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Stage {
+    /// Consul serves.
+    #[default]
+    Idle,
+    /// Consul may be fenced, and no client has reached Lictor.
+    Copying,
+    /// Clients may have written to Lictor.
+    Switching,
+    Done,
+    /// Lictor may hibernate, and Consul may serve.
+    Undoing,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Record {
+    pub stage: Stage,
+    release: String,
+    /// Whether all that Lictor stores is a copy of Consul's.
+    pub is_copy: bool,
+    /// How long the locks of the side that was stopped may still be believed.
+    pub lock_wait: Duration,
+    pub services: BTreeMap<String, OriginalService>,
+    /// Those that get the fence.
+    pub config_maps: BTreeSet<String>,
+    pub registrations: Vec<Registrations>,
+    /// Of the Secret. A second command that runs meanwhile fails at its next write.
+    #[serde(skip)]
+    resource_version: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct OriginalService {
+    pub selector: BTreeMap<String, String>,
+    pub publish_not_ready_addresses: Option<bool>,
+}
+
+fn name(datacenter: &Datacenter) -> String {
+    format!("{}-adoption", datacenter.names.name)
+}
+
+impl Record {
+    pub(super) async fn load(cluster: &Cluster, datacenter: &Datacenter, release: &Release) -> Result<Self> {
+        let name = name(datacenter);
+        let secret = Api::<Secret>::namespaced(cluster.client.clone(), &release.namespace).get_opt(&name).await;
+        let Some(secret) = secret.map_err(Error::during(format!("read Secret {name}")))? else {
+            return Ok(Self { release: release.name.clone(), ..Self::default() });
+        };
+
+        let content = secret.data.as_ref().and_then(|data| data.get(KEY)).map_or(&[][..], |content| &content.0);
+        // The parser's error could quote a token.
+        let record: Self =
+            serde_json::from_slice(content).map_err(|_| Error::new(format!("Secret {name} is not of this command")))?;
+        if record.release != release.name {
+            return Err(Error::new(format!("Secret {name} records the adoption of the release {}", record.release)));
+        }
+
+        Ok(Self { resource_version: secret.resource_version(), ..record })
+    }
+
+    /// Records the objects as they are before any change.
+    pub(super) async fn begin(&mut self, adoption: &Adoption<'_>, lock_wait: Duration) -> Result<()> {
+        let Adoption { cluster, release, .. } = adoption;
+
+        self.services.clear();
+        for service in release.services(cluster).await? {
+            let name = service.name_any();
+            let spec = service.spec.unwrap_or_default();
+            let original = OriginalService {
+                selector: spec.selector.unwrap_or_default(),
+                publish_not_ready_addresses: spec.publish_not_ready_addresses,
+            };
+            self.services.insert(name, original);
+        }
+
+        let pods = release.pods(cluster).await?;
+        self.config_maps = pods.iter().filter_map(config_directory).map(|directory| directory.config_map).collect();
+        self.registrations.clear();
+        self.lock_wait = lock_wait;
+        self.save(adoption, Stage::Copying).await
+    }
+
+    pub(super) async fn save(&mut self, adoption: &Adoption<'_>, stage: Stage) -> Result<()> {
+        self.stage = stage;
+        match stage {
+            Stage::Copying => self.is_copy = true,
+            Stage::Switching => self.is_copy = false,
+            Stage::Idle | Stage::Done | Stage::Undoing => {}
+        }
+
+        let name = name(&adoption.datacenter);
+        let content = serde_json::to_vec(self).map_err(Error::during("encode the progress"))?;
+        let mut secret = Secret { data: Some([(KEY.to_owned(), ByteString(content))].into()), ..Secret::default() };
+        secret.metadata.name = Some(name.clone());
+        secret.metadata.resource_version.clone_from(&self.resource_version);
+
+        let secrets = Api::<Secret>::namespaced(adoption.cluster.client.clone(), &adoption.release.namespace);
+        let saved = match self.resource_version {
+            Some(_) => secrets.replace(&name, &PostParams::default(), &secret).await,
+            None => secrets.create(&PostParams::default(), &secret).await,
+        };
+        self.resource_version = saved.map_err(Error::during(format!("write Secret {name}")))?.resource_version();
+        Ok(())
+    }
+}

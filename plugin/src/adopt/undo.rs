@@ -1,0 +1,160 @@
+//! `adopt --undo`: lets Consul serve again, with the state that it had at the fence.
+
+use kube::ResourceExt;
+use kube::api::ListParams;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::agent::{Agent, each};
+use super::contents::{Contents, Kind, string};
+use super::record::{Record, Stage};
+use super::{Adoption, fence, locks, registrations, release, switch};
+use crate::cluster::list;
+use crate::output::counted;
+use crate::servers::Servers;
+use crate::{Error, Report, Result};
+
+/// The lost writes that are named.
+const NAMED_MAX: usize = 50;
+const ANONYMOUS_ACCESSOR: &str = "00000000-0000-0000-0000-000000000002";
+
+pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<Report> {
+    let consequence = match record.stage {
+        Stage::Idle => return Ok(Report::text("Consul serves; there is nothing to undo.")),
+        Stage::Copying => "No client has reached Lictor, so no write is lost.".to_owned(),
+        Stage::Undoing => "An earlier undo was interrupted, and has listed the lost writes.".to_owned(),
+        Stage::Switching | Stage::Done => predict(adoption, record).await?,
+    };
+    if !adoption.flags.yes {
+        return Ok(Report::text(format!("{consequence}\nNothing was changed. Add --yes to go back to Consul.")));
+    }
+    (adoption.cluster.note)(&consequence);
+
+    if record.stage == Stage::Copying {
+        reopen_consul(adoption, record).await?;
+        return Ok(Report::text("Consul serves again."));
+    }
+
+    record.save(adoption, Stage::Undoing).await?;
+    stop_lictor(adoption).await?;
+    adoption.wait_for_locks(Instant::now(), record.lock_wait).await;
+    reopen_consul(adoption, record).await?;
+
+    Ok(Report::text(format!(
+        "Consul serves again. Datacenter {} hibernates, and its volumes still have the lost writes. To wake it:\n  {}",
+        adoption.datacenter,
+        adoption.datacenter.patch_command(&json!({"hibernate": false}))
+    )))
+}
+
+/// Lifts the fence. Lictor must have no clients.
+pub(super) async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
+    adoption.progress("lifting the fence");
+    fence::withdraw(adoption, &record.config_maps).await?;
+    let was_switched = record.stage == Stage::Undoing;
+    if was_switched {
+        switch::services_to_consul(adoption, record).await?;
+    }
+
+    let reopen = async {
+        let agents = adoption.until("Consul's pods", async || Agent::all(adoption).await).await?;
+        fence::until_mounted(adoption, &agents, false).await?;
+        fence::restart(adoption, &agents, false).await
+    };
+    // Consul serves again even if the operator does not respond.
+    let (reopened, removed) = tokio::join!(reopen, switch::remove_lictor_agents(adoption));
+    reopened.and(removed)?;
+
+    if was_switched {
+        switch::restore_consul_agents(adoption).await?;
+        registrations::move_to_consul(adoption, &record.registrations).await?;
+    }
+    record.save(adoption, Stage::Idle).await
+}
+
+/// A changed Service closes no connection, so only stopping the servers ends their clients' writes and renewals.
+async fn stop_lictor(adoption: &Adoption<'_>) -> Result<()> {
+    let Adoption { cluster, datacenter, .. } = adoption;
+    adoption.progress("stopping Lictor; writes fail from now on");
+    switch::remove_lictor_agents(adoption).await?;
+    cluster.patch(datacenter, json!({"spec": {"hibernate": true}})).await?;
+
+    let have_stopped = async || {
+        let servers = ListParams::default().labels(&datacenter.names.selector_text());
+        match list(&switch::pods(adoption), servers, "the servers' pods").await?.first() {
+            Some(pod) => Err(Error::new(format!("pod {} exists", pod.name_any()))),
+            None => Ok(()),
+        }
+    };
+    adoption.until("the datacenter to hibernate", have_stopped).await
+}
+
+/// Describes what an undo loses, and records how long Lictor's locks may be believed.
+async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String> {
+    let Adoption { cluster, datacenter, release, .. } = adoption;
+    let servers = release.pods(cluster).await?.into_iter().filter(release::is_server);
+    let servers = each(servers, |pod| Agent::connect(adoption, pod, release.token.clone())).await?;
+    let consul = Contents::read("Consul", &Agent::server(&servers)?.client).await?;
+
+    let reading = async {
+        let servers = Servers::connect(cluster, datacenter).await?;
+        let mut contents = Contents::read("Lictor", &servers.client).await?;
+
+        // The management token is the operator's, not a client's write.
+        let own: serde_json::Value = servers.get("/v1/acl/token/self", &[]).await?;
+        let own = (Kind::Token, string(&own["AccessorID"]).to_owned());
+        if !consul.rows.contains_key(&own) {
+            contents.rows.remove(&own);
+        }
+        Ok::<_, Error>(contents)
+    };
+    let lictor = match (reading.await, adoption.flags.lock_wait) {
+        (Ok(lictor), _) => lictor,
+        // A datacenter that does not work is the best reason to go back.
+        (Err(error), Some(wait)) => {
+            record.lock_wait = wait;
+            return Ok(format!("Every write since the switch is lost, and they cannot be listed: {error}"));
+        }
+        (Err(error), None) => {
+            return Err(error.with_fix("to go back nevertheless, set --lock-wait to the longest TTL and lock delay"));
+        }
+    };
+    // A client may be about to take again a lock that it had in Consul.
+    record.lock_wait = record.lock_wait.max(locks::wait(&lictor.holders, adoption.flags.lock_wait)?);
+
+    let lost = lost_writes(&consul, &lictor, &record.registrations);
+    let mut lines = vec![format!("Going back loses {} since the switch:", counted(lost.len(), "change"))];
+    lines.extend(lost.iter().take(NAMED_MAX).map(|change| format!("  {change}")));
+    if lost.len() > NAMED_MAX {
+        lines.push(format!("  and {} more", lost.len() - NAMED_MAX));
+    }
+    lines.push("It also loses what is written from now on, and any change of config entries or intentions.".to_owned());
+    Ok(lines.join("\n"))
+}
+
+fn lost_writes(consul: &Contents, lictor: &Contents, moved: &[registrations::Registrations]) -> Vec<String> {
+    // Each side has the nodes and checks of its own agents. Consul's get their services again.
+    let is_compared = |(kind, name): &(Kind, String)| match kind {
+        Kind::Node | Kind::Check => false,
+        Kind::Service => {
+            !moved.iter().flat_map(|of_agent| of_agent.ids()).any(|id| name.starts_with(&format!("{id} at ")))
+        }
+        _ => true,
+    };
+
+    let mut lost = Vec::new();
+    for (id @ (kind, name), row) in lictor.rows.iter().filter(|(id, _)| is_compared(id)) {
+        match consul.rows.get(id) {
+            // Lictor always has this token, and a Consul without ACLs has none.
+            None if name == ANONYMOUS_ACCESSOR => {}
+            None => lost.push(format!("{kind} {name} was created")),
+            Some(old) if old.content != row.content => lost.push(format!("{kind} {name} was changed")),
+            Some(_) => {}
+        }
+    }
+
+    let deleted = consul.rows.iter().filter(|(id, row)| is_compared(id) && !consul.is_ephemeral(row));
+    let deleted = deleted.filter(|(id, _)| !lictor.rows.contains_key(id));
+    lost.extend(deleted.map(|((kind, name), _)| format!("{kind} {name} was deleted")));
+    lost
+}
