@@ -216,7 +216,7 @@ impl Input {
         if (!self.has_objects || values::is_of_consul(&object))
             && let Some(layer) = Layer::of(&object).map_err(<serde_json::Error as serde::de::Error>::custom)?
         {
-            self.layers.push((at, layer));
+            self.layers.push((at, Layer { source: finding.source.clone(), ..layer }));
             return Ok(());
         }
         if !is_object(&object) {

@@ -18,6 +18,7 @@ mod wrappers;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -92,7 +93,7 @@ fn read(mut documents: Vec<Manifest>) -> Result<(Vec<Layer>, Vec<Finding>), Stri
         if used.contains(&position) {
             accounted.insert(&document.source);
         } else if let Some(layer) = Layer::of(object).map_err(|cause| failed(&cause))? {
-            layers.push(layer);
+            layers.push(Layer { source: document.source.clone(), ..layer });
             accounted.insert(&document.source);
         } else if let Some(message) = assemble::not_understood(object) {
             findings.push(finding(Outcome::Refused, "File", document.source.clone(), message));
@@ -129,12 +130,17 @@ pub(super) fn convert(mut layers: Vec<&Layer>) -> Conversion {
     });
 
     let mut merged = json!({});
-    let is_before_1_0 = layers.iter().any(|layer| layer.is_before_1_0);
+    let is_before_1_0 = layers.iter().any(|layer| layer.is_before_1_0 || extract::has_image_before_1_0(&layer.values));
     if is_before_1_0 {
         merged = json!({ "client": { "enabled": "-" }, "connectInject": { "enabled": false } });
     }
     for layer in &layers {
         extract::merge(&mut merged, &layer.values);
+    }
+    for (name, value) in layers.iter().filter(|layer| layer.yields_to_files).flat_map(|layer| &layer.parameters) {
+        if let Some(slot) = extract::parameter_slot(&mut merged, name) {
+            slot.clone_from(value);
+        }
     }
 
     let mut conversion = Conversion::new(merged, is_before_1_0);
@@ -150,7 +156,7 @@ pub(super) fn convert(mut layers: Vec<&Layer>) -> Conversion {
         }
     }
 
-    let has_servers = servers::convert(&mut conversion);
+    let has_servers = servers::convert(&mut conversion, has_every_file(&layers));
     let has_mesh = mesh::convert(&mut conversion);
     gateways::convert(&mut conversion);
     if has_servers && !has_mesh {
@@ -161,6 +167,16 @@ pub(super) fn convert(mut layers: Vec<&Layer>) -> Conversion {
 
     rest::report(&mut conversion);
     conversion
+}
+
+/// Whether each file that a release names is in the input by that name, so that no other was passed in its place.
+fn has_every_file(layers: &[&Layer]) -> bool {
+    let file_name = |path: &str| Path::new(path).file_name().map(ToOwned::to_owned);
+    let is_given = |reference: &String| {
+        layers.iter().any(|layer| layer.release.is_none() && file_name(&layer.source) == file_name(reference))
+    };
+
+    layers.iter().flat_map(|layer| &layer.references).all(is_given)
 }
 
 impl Replacement {

@@ -30,7 +30,7 @@ fn every_wrapper_gives_the_same_values() {
         format!("{{server: {{replicas: 1}}, syncCatalog: {{enabled: 'false', k8sTag: a}}}}\n---\n{plain}"),
         object("HelmRelease", format!("{{chart: {{spec: {{chart: consul}}}}, values: {plain}}}")),
         argo(&format!("values: '{plain}'")),
-        argo(&format!("valuesObject: {plain}, valueFiles: [a.yaml]")) + "\n---\nserver: {replicas: 1}",
+        argo(&format!("valuesObject: {plain}, valueFiles: [values.yaml]")) + "\n---\nserver: {replicas: 1}",
         argo("parameters: [{name: global.datacenter, value: east}, {name: server.replicas, value: '5'}]"),
     ] {
         assert_eq!(convert(&text), expected, "{text}");

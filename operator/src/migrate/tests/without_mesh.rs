@@ -98,6 +98,7 @@ fn what_was_not_read_is_named_and_leaves_no_values() {
         ("ui: {service: {annotations: 'ip: ${UI_IP}'}}".into(), "ui.service.annotations"),
         ("global: {federation: {enabled: '{{ fed }}'}}".into(), "global.federation.enabled"),
         ("global: {acls: {manageSystemACLs: $ACLS}}".into(), "manageSystemACLs"),
+        ("server: {storageClass: __CLASS__}".into(), "server.storageClass"),
         ("global: {acls: '${ACLS}'}".into(), "Value global.acls\n"),
         ("global:\n  acls:\n    manageSystemACLs: {{ acls }}".into(), "1.yaml"),
         ("resource \"helm_release\" \"consul\" {\n  chart = \"consul\"\n}".into(), "helm get values"),
@@ -108,6 +109,39 @@ fn what_was_not_read_is_named_and_leaves_no_values() {
 
     let (_, is_blocked, file) = convert(&[STORE, &object("Namespace", "spec: {}")]);
     assert!(!is_blocked && file.contains("warning      File 1.yaml"), "{file}");
+}
+
+#[test]
+fn default_is_allow_only_where_consul_is_known_to_allow() {
+    let policy = |input: &str| convert(&[STORE, input]).0["acl"]["defaultPolicy"].clone();
+    let argo = |source: &str| object("Application", &format!("spec: {{source: {source}}}"));
+
+    assert_eq!(policy(&argo("{chart: consul, helm: {valueFiles: [prod/0.yaml]}}")), "allow");
+    for input in [
+        argo("{chart: consul, helm: {valueFiles: [acls.yaml]}}"),
+        argo("{path: charts/consul, helm: {}}"),
+        "global: {acls: {manageSystemACLs: }}".to_owned(),
+        "server: {extraEnvironmentVars: {CONSUL_LOCAL_CONFIG: '{}'}}".to_owned(),
+        r#"server: {extraConfig: '{"verify_incoming_https": true}'}"#.to_owned(),
+    ] {
+        let (spec, _, file) = convert(&[STORE, &input]);
+        assert!(spec.is_object() && spec["acl"].is_null() && file.contains("denies by default"), "{input}: {file}");
+    }
+}
+
+#[test]
+fn helmfiles_set_wins_against_its_files_and_they_against_earlier_maps() {
+    let release = "releases: [{name: consul, chart: hashicorp/consul, values: [{server: {replicas: 1}}, 1.yaml], \
+                   set: [{name: server.storage, value: 7Gi}]}]";
+    let (spec, ..) = convert(&[release, "server: {replicas: 5, storage: 1Gi}"]);
+
+    assert_eq!(spec["servers"], json!({"replicas": 5, "storage": {"size": "7Gi"}}));
+}
+
+#[test]
+fn old_image_implies_the_old_charts_node_agents() {
+    let has_agents = |tag: &str| convert(&[&format!("global: {{image: 'consul:{tag}'}}")]).0["nodeAgents"].is_object();
+    assert_eq!(["1.9.4", "1.14.0", "latest"].map(has_agents), [true, false, false]);
 }
 
 #[test]

@@ -166,11 +166,18 @@ pub(super) fn placeholder(text: &str) -> Option<&'static str> {
         Some("is encrypted: decrypt it first")
     } else if ["{{", "{%", "<path:", "ref+"].iter().any(|mark| text.contains(mark)) {
         Some("is a template: substitute it first")
-    } else if text.split('$').skip(1).any(is_variable) {
+    } else if text.split('$').skip(1).any(is_variable) || has_marker(text) {
         Some("substitute its variable first")
     } else {
         None
     }
+}
+
+/// Whether `text` has a name such as `__SIZE__`, which a pipeline replaces.
+fn has_marker(text: &str) -> bool {
+    let mut words =
+        text.split(|letter: char| !letter.is_ascii_uppercase() && !letter.is_ascii_digit() && letter != '_');
+    words.any(|word| word.starts_with("__") && word.ends_with("__") && word.contains(char::is_alphabetic))
 }
 
 pub(super) fn is_unset(value: &Value) -> bool {

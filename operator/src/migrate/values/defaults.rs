@@ -25,7 +25,24 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("connectInject.metrics.defaultPrometheusScrapePath", "/metrics"),
     ("connectInject.metrics.defaultPrometheusScrapePort", "20200"),
     (".containerPort", "8443"),
-    (".dnsPolicy", "ClusterFirst"),
+    (".consulNamespace", "default"),
+    (".consulServiceName", "mesh-gateway"),
+    (".consulSidecarContainer.resources", "{requests: {memory: 25Mi, cpu: 20m}, limits: {memory: 50Mi, cpu: 20m}}"),
+    (".datadog.namespace", "default"),
+    (".dogstatsd.dogstatsdAddr", "/var/run/datadog/dsd.socket"),
+    (".dogstatsd.dogstatsdTags", "['source:consul', 'consul_service:consul-server']"),
+    (".dogstatsd.socketTransportType", "UDS"),
+    (".initServiceInitContainer.resources", DEFAULT_RESOURCES),
+    (".metrics.agentMetricsRetentionTime", "1m"),
+    (".metrics.enableGatewayMetrics", "true"),
+    (".nodeMeta", "{pod-name: '${HOSTNAME}', host-ip: '${HOST_IP}'}"),
+    (".openshiftSCCName", "restricted-v2"),
+    (".otlp.protocol", "http"),
+    (".resourceQuota.pods", "5000"),
+    (".terminationGracePeriodSeconds", "10"),
+    ("cni.resources", "{requests: {memory: 75Mi, cpu: 75m}, limits: {memory: 100Mi, cpu: 100m}}"),
+    ("meshGateway.service.port", "443"),
+    ("syncCatalog.resources", DEFAULT_RESOURCES),
     (".grpc", "true"),
     (".lifecycle.defaultEnabled", "true"),
     (".lifecycle.defaultEnableShutdownDrainListeners", "true"),
@@ -50,10 +67,9 @@ const DEFAULT_RESOURCES: &str = "{requests: {memory: 50Mi, cpu: 50m}, limits: {m
 /// Whether `value` of `key` is the chart's default, so that the user has not chosen it.
 pub(super) fn is_default(key: &str, value: &Value) -> bool {
     // It spreads the chart's own pods, as the operator does for its own.
-    if key.ends_with(".affinity") && value.as_str().is_some_and(|text| text.contains(r#"template "consul.name""#)) {
-        return value
-            .as_str()
-            .is_some_and(|text| text.starts_with("podAntiAffinity") && !text.contains("nodeAffinity"));
+    if let Some(text) = value.as_str().filter(|text| key.ends_with(".affinity") && text.contains("\"consul.name\"")) {
+        let is_by_node = text.matches("topologyKey").count() == 1 && text.contains("kubernetes.io/hostname");
+        return text.starts_with("podAntiAffinity") && !text.contains("nodeAffinity") && is_by_node;
     }
 
     match DEFAULTS.iter().find(|(end, _)| key.ends_with(end)) {

@@ -24,6 +24,8 @@ const PARAMETER_MAX: usize = 64;
 #[derive(Default)]
 pub(in crate::migrate) struct Layer {
     pub values: Value,
+    /// The file that has them.
+    pub source: String,
     /// The name of the HelmRelease, Application or the like that has them.
     pub release: Option<String>,
     /// The namespace of that release.
@@ -32,6 +34,8 @@ pub(in crate::migrate) struct Layer {
     pub references: Vec<String>,
     /// Whether those files win against its own values.
     pub yields_to_files: bool,
+    /// Those of `helm --set`, which are in `values` too. They win against every file.
+    pub parameters: Vec<(String, Value)>,
     /// Whether it names a version of the chart before 1.0, which has other defaults.
     pub is_before_1_0: bool,
     /// Why it cannot be converted.
@@ -88,13 +92,15 @@ impl Layer {
                 _ => return Err("its values are no map: substitute or decrypt them first".to_owned()),
             }
         }
-        for (name, value) in wrapper.parameters {
-            *parameter_slot(&mut given, &name).ok_or_else(|| format!("invalid parameter {name:?}"))? = value;
+        for (name, value) in &wrapper.parameters {
+            parameter_slot(&mut given, name).ok_or_else(|| format!("invalid parameter {name:?}"))?.clone_from(value);
         }
 
         let layer = Self {
             values: own_values(&given).unwrap_or_else(|| given.clone()),
+            source: String::new(),
             release: Some(wrapper.name),
+            parameters: wrapper.parameters,
             namespace: wrapper.namespace,
             references: wrapper.references,
             yields_to_files: wrapper.yields_to_files,
@@ -103,6 +109,17 @@ impl Layer {
         };
         Ok((layer, given))
     }
+}
+
+/// Whether `values` name an image that only a chart before 1.0 runs: Consul before 1.14, or a control plane 0.x.
+pub(super) fn has_image_before_1_0(values: &Value) -> bool {
+    let version = |key: &str| {
+        let (_, tag) = values["global"][key].as_str()?.rsplit_once(':')?;
+        let mut numbers = tag.trim_start_matches('v').split(['.', '-']).map(str::parse::<u32>);
+        Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+    };
+
+    version("image").is_some_and(|consul| consul < (1, 14)) || version("imageK8S").is_some_and(|(major, _)| major == 0)
 }
 
 /// Parses a value that the chart takes as a string of YAML.

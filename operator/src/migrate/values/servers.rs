@@ -4,7 +4,7 @@ use lictor_peering::names::is_label;
 use serde_json::{Map, Value, json};
 
 use super::conversion::Shape::{Number, Strings, Text, Yaml};
-use super::conversion::{Conversion, Shape, placeholder};
+use super::conversion::{Conversion, Shape, is_unset, placeholder};
 use super::gateways::FEDERATION;
 use crate::k8s::quantity;
 use crate::migrate::Outcome::{Refused, Unsupported, Warning};
@@ -22,6 +22,9 @@ pub(super) const POD_FIELDS: [(&str, &str, Shape); 6] = [
 pub(super) const SOURCE_RANGES: &str = "loadBalancerSourceRanges";
 /// Configuration with one of these words must not go into a ConfigMap, or into the output.
 const SECRET_WORDS: [&str; 5] = ["token", "secret", "private", "password", "encrypt"];
+/// Configuration with one of these words may reject clients, although the chart manages no ACLs.
+const RESTRICTING_WORDS: [&str; 5] =
+    ["acl", "default_intention_policy", "verify_incoming", "allow_write_http_from", "CONSUL_LOCAL_CONFIG"];
 /// Leaves room for the suffixes of the datacenter's objects.
 const NAME_MAX: usize = 30;
 
@@ -29,8 +32,8 @@ const NAME_MAX: usize = 30;
 const FEDERATION_KEYS: [&str; 5] =
     ["primary_datacenter", "acl_datacenter", "primary_gateways", "retry_join_wan", "start_join_wan"];
 
-/// Returns whether the release has servers.
-pub(super) fn convert(values: &mut Conversion) -> bool {
+/// Returns whether the release has servers. `has_every_file` means that none of its values can be missing.
+pub(super) fn convert(values: &mut Conversion, has_every_file: bool) -> bool {
     name(values);
     let has_servers = values.section("server", None);
     if !has_servers {
@@ -40,7 +43,7 @@ pub(super) fn convert(values: &mut Conversion) -> bool {
             "pods join only servers that the operator runs, so the output has its own",
         );
     }
-    let has_managed_acls = acls(values, has_servers);
+    let has_managed_acls = acls(values, has_servers && has_every_file);
     if let Some(replicas) = values.read("server.replicas", Number).and_then(|it| it.as_u64()) {
         let odd = (replicas | 1).min(5);
         values.set("spec.servers.replicas", odd);
@@ -89,8 +92,11 @@ fn name(values: &mut Conversion) {
 }
 
 /// Allows by default only where Consul is known to have done so. Returns whether the chart manages the ACLs.
-fn acls(values: &mut Conversion, has_servers: bool) -> bool {
+fn acls(values: &mut Conversion, knows_the_servers: bool) -> bool {
     const KEY: &str = "global.acls.manageSystemACLs";
+    // An unset variable leaves the key without a value.
+    let is_blank = values.peek("global.acls").get("manageSystemACLs").is_some_and(is_unset);
+
     let mut is_managed = false;
     for key in [KEY, "global.bootstrapACLs"] {
         let Some(value) = values.take(key) else { continue };
@@ -101,11 +107,12 @@ fn acls(values: &mut Conversion, has_servers: bool) -> bool {
         is_managed |= value != false;
     }
 
-    let config = values.peek("server.extraConfig").to_string();
+    let config = format!("{} {}", values.peek("server.extraConfig"), values.peek("server.extraEnvironmentVars"));
+    let has_restriction = RESTRICTING_WORDS.iter().any(|word| config.contains(word));
     let loads_files = values.peek("server.extraVolumes").as_array().is_some_and(|it| !it.is_empty());
     if is_managed {
         values.set("spec.inject.naming", "ServiceAccount");
-    } else if !has_servers || loads_files || config.contains("acl") || config.contains("default_intention_policy") {
+    } else if !knows_the_servers || is_blank || loads_files || has_restriction {
         values.note(Warning, KEY, "is off, but other configuration may restrict access, so spec.acl denies by default");
     } else {
         values.set("spec.acl", json!({ "defaultPolicy": "allow", "defaultIntention": "allow" }));

@@ -109,6 +109,9 @@ fn of_argo(object: &Value) -> Option<Wrapper> {
         ..Wrapper::default()
     };
 
+    if is_local(source) && !is_chart(&source["repoURL"]) {
+        wrapper.require_chart_values();
+    }
     wrapper.check_origin(&[&source["repoURL"], &source["chart"]]);
     wrapper.check_patches(source, &["plugin"]);
     Some(wrapper)
@@ -139,9 +142,8 @@ fn of_helmfile(release: &Value) -> Option<Wrapper> {
         version: first_string([&release["version"]]).unwrap_or_default(),
         inline: inline.into_iter().cloned().collect(),
         parameters: items(&release["set"]).map(parameter).collect(),
-        // Its list has files and maps in any order, and `set` wins against both.
-        yields_to_files: release["set"].is_null()
-            && (files.is_empty() || !items(&release["values"]).last()?.is_object()),
+        // Its list has files and maps in any order.
+        yields_to_files: files.is_empty() || !items(&release["values"]).last()?.is_object(),
         references: names(files.into_iter().chain(items(&release["secrets"]))),
         ..Wrapper::default()
     };
@@ -178,6 +180,13 @@ fn of_kustomize(chart: &Value, kustomization: &Value) -> Option<Wrapper> {
 }
 
 impl Wrapper {
+    /// A chart in the user's own repository may have any defaults.
+    fn require_chart_values(&mut self) {
+        if !self.references.iter().any(|name| name == "values.yaml") {
+            self.references.insert(0, "values.yaml".to_owned());
+        }
+    }
+
     fn check_origin(&mut self, fields: &[&Value]) {
         if fields.iter().any(|field| field.to_string().contains("bitnami")) {
             self.problems.push("installs Bitnami's chart, whose values are not those of HashiCorp's".to_owned());
