@@ -60,9 +60,12 @@ pub(crate) struct Flags {
     /// How long the holder of a lock whose session has no TTL needs to notice that it has lost the lock.
     #[arg(long, value_name = "DURATION", value_parser = crate::connection::timeout)]
     lock_wait: Option<Duration>,
-    /// Replace the keys and services that the datacenter already has.
+    /// Replace what the datacenter already stores, such as the copy from an earlier attempt.
     #[arg(long)]
     replace: bool,
+    /// Go on although NetworkPolicies select Consul's pods, because others select Lictor's.
+    #[arg(long)]
+    ignore_network_policies: bool,
     /// How long each step may take.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::connection::timeout)]
     timeout: Duration,
@@ -93,7 +96,7 @@ pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
             Err(Error::new(format!("an undo was interrupted: finish it with {}", adoption.undo_command())))
         }
         Stage::Idle => {
-            let plan = plan::Plan::new(&adoption, &record).await?;
+            let plan = plan::Plan::new(&adoption).await?;
             if !adoption.flags.yes || plan.is_blocked() {
                 return Ok(plan.report());
             }
@@ -101,7 +104,10 @@ pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
             record.begin(&adoption, plan.lock_wait).await?;
             adoption.carry_out(&mut record).await
         }
-        _ if adoption.flags.yes => adoption.carry_out(&mut record).await,
+        _ if adoption.flags.yes => {
+            record.claim(&adoption).await?;
+            adoption.carry_out(&mut record).await
+        }
         _ => Ok(Report::text(format!(
             "An earlier run was interrupted, and clients may reach neither side. Add --yes to continue it, or run {}.",
             adoption.undo_command()
@@ -122,7 +128,12 @@ impl Adoption<'_> {
             }
         }
 
-        self.switch(record).await.map_err(|error| {
+        let switched = tokio::select! {
+            switched = self.switch(record) => switched,
+            // The handler above has replaced the default, which ends the process.
+            _ = tokio::signal::ctrl_c() => Err(Error::new("interrupted")),
+        };
+        switched.map_err(|error| {
             error.with_fix(&format!(
                 "clients may have written to Lictor, so Consul stays fenced: run this command again, or {}",
                 self.undo_command()
@@ -135,30 +146,34 @@ impl Adoption<'_> {
     async fn copy(&self, record: &mut Record) -> Result<()> {
         let lictor = Servers::connect(self.cluster, &self.datacenter).await?;
         let agents = Agent::all(self).await?;
-        let consul = Agent::server(&agents)?;
 
         // A run that continues must not prolong the interruption.
         if !fence::is_begun(&agents).await {
             self.progress("rehearsing the import while Consul serves");
-            import::copy(self, consul, &lictor, Strictness::Rehearsal).await?;
+            let held = import::copy(self, Agent::server(&agents)?, &lictor, Strictness::Rehearsal).await?;
+            // The fence may end a session before it is read again, and its holder would not know.
+            record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
             switch::prepare_node_agents(self, &agents).await?;
         }
-        fence::prepare(self, &agents).await?;
+        record.claim(self).await?;
+        let agents = fence::prepare(self, &agents).await?;
 
         self.progress("fencing Consul; writes fail from now on");
-        fence::restart(self, &agents, true).await?;
+        fence::raise(self, &agents).await?;
         let fenced = Instant::now();
 
+        // After another run has switched, an import would delete its clients' writes.
+        record.claim(self).await?;
         self.progress("importing the snapshot");
         let (held, registrations) = tokio::try_join!(
-            import::copy(self, consul, &lictor, Strictness::Fenced),
+            import::copy(self, Agent::server(&agents)?, &lictor, Strictness::Fenced),
             registrations::read_all(&agents),
         )?;
         record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
         record.registrations = registrations;
 
         self.wait_for_locks(fenced, record.lock_wait).await;
-        Ok(())
+        fence::verify(&agents).await
     }
 
     async fn switch(&self, record: &mut Record) -> Result<()> {
@@ -177,10 +192,15 @@ impl Adoption<'_> {
 
     /// Lifts the fence after `error`, before any client has reached Lictor.
     async fn roll_back(&self, record: &mut Record, error: Error) -> Error {
+        // Consul is the other run's now.
+        if error.is_conflict() {
+            return error;
+        }
         self.progress(&format!("{error}; going back"));
 
         match undo::reopen_consul(self, record).await {
             Ok(()) => error.with_fix("Consul serves as before"),
+            Err(cause) if cause.is_conflict() => cause,
             Err(cause) => error.with_fix(&format!("Consul may be fenced still ({cause}): run {}", self.undo_command())),
         }
     }
@@ -197,7 +217,7 @@ impl Adoption<'_> {
     fn summary(&self) -> String {
         format!(
             "Datacenter {} serves the clients of the release {}.\nConsul's servers still run, fenced, so that {} can go \
-             back. Do not upgrade or uninstall that release as it is: it still owns the Services. See \"Remove Consul\" \
+             back; 'kubectl exec' into them shows old data. Do not upgrade or uninstall that release as it is: it still owns the Services. See \"Remove Consul\" \
              in the manual.",
             self.datacenter,
             self.release.name,

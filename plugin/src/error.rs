@@ -56,6 +56,11 @@ impl Error {
         self.status == Some(403)
     }
 
+    /// Whether another client has written the object since it was read.
+    pub(crate) fn is_conflict(&self) -> bool {
+        self.status == Some(409)
+    }
+
     /// Whether the object, or its kind, does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
         self.status == Some(404)

@@ -48,6 +48,7 @@ pub(crate) fn guide_moves_vault_with_acls(Fixture { harness, .. }: &Fixture) -> 
         }
     }
     stops_for_a_controller(harness)?;
+    stops_for_a_network_policy(harness)?;
 
     let acquisitions = clients.acquisitions()?;
     harness.log(&shell(harness, &guide.adopt)?);
@@ -193,6 +194,17 @@ fn reset(harness: &Harness, addresses: &Addresses) -> Outcome {
     setup::wait_for_consul(harness, addresses)?;
     // The contenders of the run before have left their session.
     addresses.call(harness, "DELETE /v1/kv/leader", "").map(drop)
+}
+
+fn stops_for_a_network_policy(harness: &Harness) -> Outcome {
+    harness.apply(&json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+        "metadata": {"name": "store", "namespace": "consul"},
+        "spec": {"podSelector": {"matchLabels": {"app": "consul"}}, "ingress": [{}]},
+    }))?;
+
+    crate::plugin::check(harness, "adopt -n consul --yes", 2, "select Consul's pods and not Lictor's (consul/store)")?;
+    harness.kubectl(&["delete", "-n", "consul", "networkpolicy/store"]).map(drop)
 }
 
 /// An object of Flux and one of Argo CD that own the release, without their controllers.

@@ -114,6 +114,12 @@ impl Agent {
         Ok(listens_only_on_loopback(&self.config().await?))
     }
 
+    /// Ends its process without a graceful leave. The command may die with it, so only the effect shows success.
+    pub(super) async fn crash(&self) {
+        // Go exits on this signal even as process 1.
+        let _either = self.shell("kill -QUIT 1").await;
+    }
+
     /// Runs a script in its container, and returns the output. The chart's own command needs a shell too.
     pub(super) async fn shell(&self, script: &str) -> Result<String> {
         let operation = format!("run a command in pod {}", self.name());

@@ -4,16 +4,21 @@
 //! It is that of a crash, in the same pod: a new pod has another address, and a graceful stop may leave the cluster.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::Api;
 use kube::api::Patch;
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
 
-use super::Adoption;
 use super::agent::{Agent, each};
+use super::contents::string;
 use super::release::{ConfigDirectory, config_directory};
-use super::switch::patch_params;
+use super::switch::{self, patch_params};
+use super::{Adoption, obstacles};
+use crate::output::some_of;
 use crate::{Error, Result};
 
 /// Consul reads a directory in lexical order, and the last file wins.
@@ -21,14 +26,18 @@ const FILE: &str = "zz-lictor-fence.json";
 /// A change of a pod makes its kubelet refresh the volumes at once, instead of within a minute.
 const REFRESH_ANNOTATION: &str = "lictor.dev/fence-refresh";
 const LOOPBACK: &str = "127.0.0.1";
+/// How often an agent is sent the signal to stop, and how long it has to do so.
+const SIGNALS_MAX: usize = 3;
+const SIGNAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Whether any agent is fenced, or restarts.
 pub(super) async fn is_begun(agents: &[Agent]) -> bool {
     !each(agents, Agent::is_fenced).await.is_ok_and(|fenced| !fenced.contains(&true))
 }
 
-/// Adds the fence to the configuration, which has no effect before a restart.
-pub(super) async fn prepare(adoption: &Adoption<'_>, agents: &[Agent]) -> Result<()> {
+/// Adds the fence to the configuration, which has no effect before a restart. Returns the agents that may lack it,
+/// including those that have started since `agents` were listed.
+pub(super) async fn prepare(adoption: &Adoption<'_>, agents: &[Agent]) -> Result<Vec<Agent>> {
     let server = Agent::server(agents)?;
     let config = adoption.until("Consul's configuration", async || server.config().await).await?;
 
@@ -44,59 +53,91 @@ pub(super) async fn prepare(adoption: &Adoption<'_>, agents: &[Agent]) -> Result
 
     let directories = each(agents, async |agent| directory(agent)).await?;
     write(adoption, directories.into_iter().map(|directory| directory.config_map), fence.to_string().into()).await?;
-    until_mounted(adoption, agents, true).await
+
+    let agents = Agent::all(adoption).await?;
+    each(&agents, |agent| until_mounted(adoption, agent, true)).await?;
+    Ok(agents)
 }
 
-/// Removes the fence from the ConfigMaps that have it, which has no effect before a restart.
-pub(super) async fn withdraw(adoption: &Adoption<'_>, config_maps: &BTreeSet<String>) -> Result<()> {
-    write(adoption, config_maps.iter().cloned(), Value::Null).await
+/// Restarts the agents behind the fence that [`prepare`] has given them.
+pub(super) async fn raise(adoption: &Adoption<'_>, agents: &[Agent]) -> Result<()> {
+    each(agents, |agent| restart(adoption, agent, true)).await?;
+    until_led(adoption, Agent::server(agents)?).await
 }
 
-/// Waits until each agent has the file of the fence, or lacks it.
-pub(super) async fn until_mounted(adoption: &Adoption<'_>, agents: &[Agent], is_fenced: bool) -> Result<()> {
-    let pods = Api::<Pod>::namespaced(adoption.cluster.client.clone(), &adoption.release.namespace);
+/// Fails if Consul has a member that is not one of `agents`, and so may have accepted a write.
+pub(super) async fn verify(agents: &[Agent]) -> Result<()> {
+    let configs = each(agents, Agent::config).await?;
+    let nodes = configs.iter().map(|config| string(&config["NodeName"]).to_owned()).collect();
+    let members: Vec<Value> = Agent::server(agents)?.get("/v1/agent/members").await?;
 
-    let refresh = async |agent: &Agent| {
-        let test = format!("test {}-f '{}/{FILE}'", if is_fenced { "" } else { "! " }, directory(agent)?.path);
-        let is_current = async || {
-            let Err(error) = agent.shell(&test).await else { return Ok(()) };
+    match obstacles::of_members(&members, &nodes, &[]).pop() {
+        Some(obstacle) => Err(Error::new(obstacle)),
+        None => Ok(()),
+    }
+}
 
-            // The kubelet may see the pod's change before the ConfigMap's, so each attempt makes another.
-            let mark = adoption.started.elapsed().as_secs().to_string();
-            let patch = Patch::Merge(json!({"metadata": {"annotations": {REFRESH_ANNOTATION: mark}}}));
-            let patched = pods.patch(&agent.name(), &patch_params(), &patch).await;
-            patched.map_err(Error::during(format!("annotate pod {}", agent.name())))?;
-            Err(error)
-        };
-        adoption.until(&format!("the configuration of pod {}", agent.name()), is_current).await
+/// Removes the fence from `config_maps`, and restarts each pod that has it. No pod waits for another.
+pub(super) async fn lift(adoption: &Adoption<'_>, config_maps: &BTreeSet<String>) -> Result<()> {
+    write(adoption, config_maps.iter().cloned(), Value::Null).await?;
+
+    let mut pods = adoption.until("Consul's pods", async || adoption.release.pods(adoption.cluster).await).await?;
+    // A pod that has not started will read the configuration without the fence.
+    pods.retain(|pod| pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running")));
+
+    let reopen = async |pod: Pod| {
+        let agent = Agent::connect(adoption, pod, adoption.release.token.clone()).await?;
+        until_mounted(adoption, &agent, false).await?;
+        restart(adoption, &agent, false).await?;
+        Ok::<_, Error>(agent)
     };
-    each(agents, refresh).await.map(drop)
+    let results = each(pods, async |pod| Ok(reopen(pod).await)).await?;
+
+    let errors = Vec::from_iter(results.iter().filter_map(|result| result.as_ref().err()));
+    if !errors.is_empty() {
+        return Err(Error::new(some_of(errors.into_iter().map(ToString::to_string))));
+    }
+    until_led(adoption, Agent::server(&Vec::from_iter(results.into_iter().flatten()))?).await
 }
 
-/// Restarts the agents that are not yet as desired, and waits until all are and have a leader.
-pub(super) async fn restart(adoption: &Adoption<'_>, agents: &[Agent], is_fenced: bool) -> Result<()> {
-    let stop = async |agent: &Agent| {
-        let what = format!("pod {} to respond", agent.name());
-        if adoption.until(&what, async || agent.is_fenced().await).await? != is_fenced {
-            // Go exits on this signal even as process 1. The command may die with it, so only the result counts.
-            let _either = agent.shell("kill -QUIT 1").await;
+/// Waits until `agent` has the file of the fence, or lacks it.
+async fn until_mounted(adoption: &Adoption<'_>, agent: &Agent, is_fenced: bool) -> Result<()> {
+    let test = format!("test {}-f '{}/{FILE}'", if is_fenced { "" } else { "! " }, directory(agent)?.path);
+
+    let is_current = async || {
+        let Err(error) = agent.shell(&test).await else { return Ok(()) };
+
+        // The kubelet may see the pod's change before the ConfigMap's, so each attempt makes another.
+        let mark = adoption.started.elapsed().as_secs().to_string();
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {REFRESH_ANNOTATION: mark}}}));
+        let patched = switch::pods(adoption).patch(&agent.name(), &patch_params(), &patch).await;
+        patched.map_err(Error::during(format!("annotate pod {}", agent.name())))?;
+        Err(error)
+    };
+    adoption.until(&format!("the configuration of pod {}", agent.name()), is_current).await
+}
+
+/// Restarts `agent` unless it is as desired, and waits until it is.
+async fn restart(adoption: &Adoption<'_>, agent: &Agent, is_fenced: bool) -> Result<()> {
+    let signals = Mutex::new(Vec::<Instant>::new());
+
+    let is_desired = async || {
+        if agent.is_fenced().await? == is_fenced {
+            return Ok(());
         }
-        Ok(())
-    };
-    each(agents, stop).await?;
 
-    let confirm = async |agent: &Agent| {
-        let is_desired = async || {
-            if agent.is_fenced().await? != is_fenced {
-                return Err(Error::new("its listeners are unchanged; other configuration may set `addresses`"));
-            }
-            Ok(())
-        };
-        adoption.until(&format!("the restart of pod {}", agent.name()), is_desired).await
+        // The command that sends the signal may fail without a trace.
+        let mut signals = signals.lock().await;
+        if signals.len() < SIGNALS_MAX && signals.last().is_none_or(|sent| sent.elapsed() > SIGNAL_INTERVAL) {
+            agent.crash().await;
+            signals.push(Instant::now());
+        }
+        Err(Error::new("its listeners are unchanged; other configuration may set `addresses`"))
     };
-    each(agents, confirm).await?;
+    adoption.until(&format!("the restart of pod {}", agent.name()), is_desired).await
+}
 
-    let server = Agent::server(agents)?;
+async fn until_led(adoption: &Adoption<'_>, server: &Agent) -> Result<()> {
     let has_leader = async || {
         if server.get::<String>("/v1/status/leader").await?.is_empty() {
             return Err(Error::new("it has none"));
@@ -106,7 +147,7 @@ pub(super) async fn restart(adoption: &Adoption<'_>, agents: &[Agent], is_fenced
     adoption.until("Consul's leader", has_leader).await
 }
 
-pub(super) fn directory(agent: &Agent) -> Result<ConfigDirectory> {
+fn directory(agent: &Agent) -> Result<ConfigDirectory> {
     config_directory(&agent.pod).ok_or_else(|| {
         Error::new(format!("pod {} has no ConfigMap in its volume config, as the chart has", agent.name()))
     })

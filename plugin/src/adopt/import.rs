@@ -62,6 +62,8 @@ pub(super) async fn copy(
 
     let imported = async {
         lictor.client.put_bytes("/v1/snapshot", &[], snapshot).await.map_err(failed("import the snapshot"))?;
+        adoption.progress("comparing both sides");
+
         // The restore has removed the management token for a moment, and a policy's list needs it.
         let read = async || {
             lictor.get::<serde_json::Value>("/v1/acl/token/self", &[]).await?;
@@ -79,7 +81,7 @@ pub(super) async fn copy(
 
     let counts = [(Kind::Key, "key"), (Kind::Service, "service instance"), (Kind::Token, "token")];
     let counts = counts.map(|(kind, noun)| counted(original.count(kind), noun)).join(", ");
-    adoption.progress(&format!("compared both sides at index {}: {counts}", meta.index));
+    adoption.progress(&format!("they are equal at index {}: {counts}", meta.index));
     Ok(original.holders)
 }
 
@@ -97,7 +99,7 @@ fn differences(original: &Contents, imported: &Contents, index: u64, strictness:
         let indexes = |row: &Row| (row.modify_index, row.other_indexes);
         match imported.rows.get(id) {
             // Nodes and their rows show no index, so they may be newer too.
-            None if strictness == Strictness::Rehearsal && row.modify_index == 0 => {}
+            _ if strictness == Strictness::Rehearsal && row.modify_index == 0 => {}
             None => differences.push(format!("{kind} {name} is missing")),
             Some(copy) if copy.content != row.content => differences.push(format!("{kind} {name} has other content")),
             Some(copy) if *kind == Kind::Key && !is_newer && indexes(copy) != indexes(row) => {

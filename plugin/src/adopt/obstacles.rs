@@ -1,10 +1,12 @@
 //! What would make a client fail, or pass where it must not, after the switch. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Pod, Service};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::ResourceExt;
+use kube::core::{Selector, SelectorExt};
 use lictor_crds::v1alpha1::Decision;
 use serde_json::{Value, json};
 
@@ -36,6 +38,8 @@ pub(super) fn of_pods(release: &Release, pods: &[Pod]) -> Vec<String> {
 
         if !pods::is_ready(pod) {
             obstacles.push(format!("pod {name} is not ready, so it cannot be fenced: repair or delete it"));
+        } else if pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true)) {
+            obstacles.push(format!("pod {name} has hostNetwork, so its node's clients pass the fence: disable that"));
         } else if shares_processes || release::config_directory(pod).is_none() {
             obstacles.push(format!("pod {name} differs from the chart's in its volume config or its process 1"));
         }
@@ -100,14 +104,8 @@ pub(super) fn of_services(datacenter: &Datacenter, release: &Release, services: 
             }
         };
 
-        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-        let targets = ports.map(|port| match port.target_port.clone().unwrap_or(IntOrString::Int(port.port)) {
-            IntOrString::Int(number) => number.to_string(),
-            IntOrString::String(name) => name,
-        });
-
         let mut has_tls = false;
-        for target in targets {
+        for target in release::target_ports(service) {
             match target.as_str() {
                 "8500" | "http" => require(spec.expose.http, "plain HTTP", json!({"expose": {"http": true}})),
                 "8501" | "https" => has_tls = true,
@@ -133,8 +131,8 @@ pub(super) fn of_services(datacenter: &Datacenter, release: &Release, services: 
         let trusted = release.ca.as_deref().map(str::trim);
         if has_tls && !trusted.zip(status.server_ca.as_ref()).is_some_and(|(trusted, own)| own.contains(trusted)) {
             obstacles.insert(format!(
-                "clients of HTTPS trust Consul's CA: put tls.crt of the Secret {0}-ca-cert and tls.key of {0}-ca-key \
-                 into one Secret, and name it in spec.tls.caSecretName",
+                "clients of HTTPS trust Consul's CA: put its tls.crt and tls.key, by default in {0}-ca-cert and \
+                 {0}-ca-key, into one Secret, and name that in spec.tls.caSecretName",
                 release.prefix()
             ));
         }
@@ -154,4 +152,66 @@ pub(super) fn of_node_agents(pods: &[Pod]) -> Option<String> {
 
     let fix = "point their clients at the servers' Service, and disable client in the release";
     Some(format!("Consul's node agents serve HTTPS, and Lictor's cannot: {fix}"))
+}
+
+/// The policies that protect or admit Consul's `pods` by labels that `lictor`, those of its servers, lack.
+pub(super) fn of_policies(
+    policies: &[NetworkPolicy],
+    pods: &[Pod],
+    lictor: &BTreeMap<String, String>,
+) -> Option<String> {
+    let is_only_consul = |selector: &LabelSelector| {
+        Selector::try_from(selector.clone())
+            .is_ok_and(|selector| !selector.matches(lictor) && pods.iter().any(|pod| selector.matches(pod.labels())))
+    };
+
+    let mut names = Vec::new();
+    for policy in policies {
+        let Some(spec) = &policy.spec else { continue };
+        let is_beside_consul = pods.iter().any(|pod| pod.namespace() == policy.namespace());
+
+        let sources = spec.ingress.iter().flatten().flat_map(|rule| rule.from.iter().flatten());
+        let destinations = spec.egress.iter().flatten().flat_map(|rule| rule.to.iter().flatten());
+        let peers = sources.chain(destinations).filter(|peer| is_beside_consul || peer.namespace_selector.is_some());
+
+        let protected = spec.pod_selector.iter().filter(|_| is_beside_consul);
+        if protected.chain(peers.filter_map(|peer| peer.pod_selector.as_ref())).any(is_only_consul) {
+            names.push(pods::qualified(policy));
+        }
+    }
+
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "NetworkPolicies select Consul's pods and not Lictor's ({}): add the same rules for the label \
+         app.kubernetes.io/name=lictor, and pass --ignore-network-policies",
+        some_of(names)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::from_value;
+
+    use super::*;
+
+    #[test]
+    fn policy_that_would_miss_lictor_is_named() {
+        let consul = from_value(json!({"metadata": {"namespace": "consul", "labels": {"app": "consul"}}})).unwrap();
+        let lictor = [("app.kubernetes.io/name".to_owned(), "lictor".to_owned())].into();
+        let by_label = json!({"matchLabels": {"app": "consul"}});
+
+        for (namespace, spec, is_named) in [
+            ("consul", json!({"podSelector": by_label}), true),
+            ("consul", json!({"podSelector": {}}), false),
+            ("vault", json!({"podSelector": by_label}), false),
+            ("vault", json!({"egress": [{"to": [{"podSelector": by_label}]}]}), false),
+            ("vault", json!({"egress": [{"to": [{"podSelector": by_label, "namespaceSelector": {}}]}]}), true),
+        ] {
+            let policy = from_value(json!({"metadata": {"name": "p", "namespace": namespace}, "spec": spec})).unwrap();
+            let obstacle = of_policies(&[policy], std::slice::from_ref(&consul), &lictor);
+            assert_eq!(obstacle.is_some(), is_named, "{namespace}: {spec}");
+        }
+    }
 }

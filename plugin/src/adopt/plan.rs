@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use serde_json::Value;
 
 use super::agent::{Agent, each};
 use super::contents::{Contents, Kind, string};
-use super::record::Record;
 use super::{Adoption, callers, gitops, import, locks, obstacles, registrations};
 use crate::cluster::list;
 use crate::output::{counted, some_of};
@@ -27,12 +27,13 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) async fn new(adoption: &Adoption<'_>, record: &Record) -> Result<Self> {
+    pub(super) async fn new(adoption: &Adoption<'_>) -> Result<Self> {
         let Adoption { cluster, datacenter, release, .. } = adoption;
         datacenter.require_active()?;
 
         let pods = release.pods(cluster).await?;
         let mut plan = Self { obstacles: obstacles::of_pods(release, &pods), ..Self::default() };
+        plan.obstacles.extend(obstacles::of_node_agents(&pods));
         if !datacenter.is_observed || !datacenter.holds("Ready") {
             plan.obstacles.push(format!("datacenter {datacenter} is not ready: {}", datacenter.message("Ready")));
         }
@@ -42,11 +43,16 @@ impl Plan {
 
         let agents = Agent::all(adoption).await?;
         let services = release.services(cluster).await?;
-        plan.obstacles.extend(obstacles::of_node_agents(&pods));
         plan.obstacles.extend(obstacles::of_services(datacenter, release, &services));
 
+        if !adoption.flags.ignore_network_policies {
+            let api = Api::<NetworkPolicy>::all(cluster.client.clone());
+            let policies = list(&api, ListParams::default(), "NetworkPolicies").await?;
+            plan.obstacles.extend(obstacles::of_policies(&policies, &pods, &datacenter.names.labels()));
+        }
+
         plan.add_consul(adoption, &agents, &services).await?;
-        plan.add_import(adoption, &agents, record).await?;
+        plan.add_import(adoption, &agents).await?;
         plan.add_interruptions(adoption, &agents, &services).await?;
         plan.add_controllers(adoption).await?;
         Ok(plan)
@@ -105,7 +111,7 @@ impl Plan {
         Ok(())
     }
 
-    async fn add_import(&mut self, adoption: &Adoption<'_>, agents: &[Agent], record: &Record) -> Result<()> {
+    async fn add_import(&mut self, adoption: &Adoption<'_>, agents: &[Agent]) -> Result<()> {
         let Adoption { cluster, datacenter, flags, .. } = adoption;
         let consul = Agent::server(agents)?;
         let import::Inspection { restore: mut lines, obstacles } = import::inspect(consul).await?;
@@ -133,20 +139,26 @@ impl Plan {
             Err(error) => self.obstacles.push(error.to_string()),
         }
 
+        // Consul hides whether an agent has one.
+        if consul.config().await?["ACLsEnabled"] == true {
+            lines.push("Left out: the agents' default tokens. A request without a token is anonymous.".to_owned());
+        }
+
         match locks::wait(&Contents::read("Consul", &consul.client).await?.holders, flags.lock_wait) {
             Ok(wait) => self.lock_wait = wait,
             Err(error) => self.obstacles.push(error.to_string()),
         }
 
         let lictor = Contents::read("Lictor", &Servers::connect(cluster, datacenter).await?.client).await?;
-        let (keys, instances) = (lictor.count(Kind::Key), lictor.count(Kind::Service));
-        if keys + instances > 0 && !record.is_copy {
-            let own = format!("{} and {}", counted(keys, "key"), counted(instances, "service instance"));
+        let own = [(Kind::Key, "key"), (Kind::Service, "service instance"), (Kind::Policy, "ACL rule set")];
+        let own = own.into_iter().filter(|(kind, _)| lictor.count(*kind) > 0);
+        let own = Vec::from_iter(own.map(|(kind, noun)| counted(lictor.count(kind), noun))).join(", ");
+        if !own.is_empty() {
             if flags.replace {
                 lines.push(format!("Deleted from {datacenter}: {own}"));
             } else {
                 self.obstacles
-                    .push(format!("the import would delete the {own} of {datacenter}: allow that with --replace"));
+                    .push(format!("the import would delete what {datacenter} has ({own}): allow that with --replace"));
             }
         }
 
@@ -184,9 +196,21 @@ impl Plan {
             ));
         }
 
+        let retention =
+            release.servers.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
+        if retention.is_some_and(|policy| policy.when_deleted.as_deref() == Some("Delete")) {
+            lines.push(
+                "Removing Consul later deletes its volumes, by its persistentVolumeClaimRetentionPolicy.".to_owned(),
+            );
+        }
+
         let deployments = Api::<Deployment>::namespaced(cluster.client.clone(), &release.namespace);
         let others = list(&deployments, ListParams::default().labels(&release.selector()), "Deployments").await?;
-        if !others.is_empty() {
+        // Without Consul it fails, and its webhook then rejects every new pod, those of Lictor's node agents too.
+        if let Some(injector) = others.iter().find(|other| other.name_any().contains("-connect-injector")) {
+            let name = injector.name_any();
+            self.obstacles.push(format!("{name} needs Consul: upgrade the release with connectInject.enabled: false"));
+        } else if !others.is_empty() {
             let names = some_of(others.iter().map(ResourceExt::name_any));
             lines.push(format!("These parts of the release need Consul, and stop working: {names}."));
         }

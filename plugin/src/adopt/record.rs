@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Adoption;
 use super::registrations::Registrations;
-use super::release::{Release, config_directory};
+use super::release::{Release, config_directory, leads_only_to_node_agents};
 use crate::cluster::Cluster;
 use crate::datacenter::Datacenter;
 use crate::{Error, Result};
@@ -37,8 +37,8 @@ pub(super) enum Stage {
 pub(super) struct Record {
     pub stage: Stage,
     release: String,
-    /// Whether all that Lictor stores is a copy of Consul's.
-    pub is_copy: bool,
+    /// Counts the writes. Kubernetes would give an unchanged Secret no new resource version.
+    writes: u64,
     /// How long the locks of the side that was stopped may still be believed.
     pub lock_wait: Duration,
     pub services: BTreeMap<String, OriginalService>,
@@ -55,6 +55,8 @@ pub(super) struct Record {
 pub(super) struct OriginalService {
     pub selector: BTreeMap<String, String>,
     pub publish_not_ready_addresses: Option<bool>,
+    /// Whether it leads to the API of the node agents, and to no server.
+    pub is_of_node_agents: bool,
 }
 
 fn name(datacenter: &Datacenter) -> String {
@@ -84,31 +86,35 @@ impl Record {
     pub(super) async fn begin(&mut self, adoption: &Adoption<'_>, lock_wait: Duration) -> Result<()> {
         let Adoption { cluster, release, .. } = adoption;
 
+        let pods = release.pods(cluster).await?;
+
         self.services.clear();
         for service in release.services(cluster).await? {
             let name = service.name_any();
+            let is_of_node_agents = leads_only_to_node_agents(&service, &pods);
             let spec = service.spec.unwrap_or_default();
             let original = OriginalService {
                 selector: spec.selector.unwrap_or_default(),
                 publish_not_ready_addresses: spec.publish_not_ready_addresses,
+                is_of_node_agents,
             };
             self.services.insert(name, original);
         }
 
-        let pods = release.pods(cluster).await?;
         self.config_maps = pods.iter().filter_map(config_directory).map(|directory| directory.config_map).collect();
         self.registrations.clear();
         self.lock_wait = lock_wait;
         self.save(adoption, Stage::Copying).await
     }
 
+    /// Fails if another run has written since this one last did, and makes every other run fail at its next write.
+    pub(super) async fn claim(&mut self, adoption: &Adoption<'_>) -> Result<()> {
+        self.save(adoption, self.stage).await
+    }
+
     pub(super) async fn save(&mut self, adoption: &Adoption<'_>, stage: Stage) -> Result<()> {
         self.stage = stage;
-        match stage {
-            Stage::Copying => self.is_copy = true,
-            Stage::Switching => self.is_copy = false,
-            Stage::Idle | Stage::Done | Stage::Undoing => {}
-        }
+        self.writes += 1;
 
         let name = name(&adoption.datacenter);
         let content = serde_json::to_vec(self).map_err(Error::during("encode the progress"))?;
@@ -121,7 +127,11 @@ impl Record {
             Some(_) => secrets.replace(&name, &PostParams::default(), &secret).await,
             None => secrets.create(&PostParams::default(), &secret).await,
         };
-        self.resource_version = saved.map_err(Error::during(format!("write Secret {name}")))?.resource_version();
+        match saved.map_err(Error::during(format!("write Secret {name}"))) {
+            Ok(saved) => self.resource_version = saved.resource_version(),
+            Err(error) if error.is_conflict() => return Err(error.with_fix("another run of adopt has taken over")),
+            Err(error) => return Err(error),
+        }
         Ok(())
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Consul's API does not return a check's definition or a token, so they are read from the agent's data directory.
 
-use k8s_openapi::api::core::v1::Pod;
-use kube::ResourceExt;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::{Api, ResourceExt};
 use lictor_client::Client;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -51,6 +51,14 @@ impl Registrations {
         for Request { path, body, token } in &self.requests {
             // The agent keeps the token for the catalog, so it must not get a stronger one.
             let mut query = Vec::from_iter(Some(("token", token.as_str())).filter(|_| !token.is_empty()));
+
+            // A program that has registered since the switch has the newer definition.
+            let list = if path.ends_with("/service/register") { "/v1/agent/services" } else { "/v1/agent/checks" };
+            let listed = client.get_json::<Map<String, Value>>(list, &query).await;
+            if listed.map_err(Error::during(format!("read {list} of {agent}")))?.0.contains_key(string(&body["ID"])) {
+                continue;
+            }
+
             if path.contains("/maintenance") {
                 query.push(("enable", "true"));
             }
@@ -144,6 +152,7 @@ pub(super) async fn move_to_lictor(adoption: &Adoption<'_>, all: &[Registrations
     let move_one = async |(number, registrations): (usize, &Registrations)| {
         let attempt = async || {
             let pod = match &registrations.host {
+                Some(host) if is_removed(adoption, host).await? => return Ok(()),
                 Some(host) => ready_on(switch::lictor_agents(adoption).await?, host)?.name_any(),
                 None => format!("{}-{}", datacenter.names.server(), number % datacenter.spec.servers.replicas as usize),
             };
@@ -167,6 +176,10 @@ pub(super) async fn move_to_consul(adoption: &Adoption<'_>, all: &[Registrations
     let move_one = async |registrations: &Registrations| {
         let Some(host) = &registrations.host else { return Ok(()) };
         let attempt = async || {
+            if is_removed(adoption, host).await? {
+                return Ok(());
+            }
+
             let mut pods = adoption.release.pods(adoption.cluster).await?;
             pods.retain(|pod| !super::release::is_server(pod));
 
@@ -176,6 +189,12 @@ pub(super) async fn move_to_consul(adoption: &Adoption<'_>, all: &[Registrations
         adoption.until(&format!("Consul's agent on node {host}"), attempt).await
     };
     each(all, move_one).await.map(drop)
+}
+
+/// Whether the node `host` has left the cluster, and its services with it.
+async fn is_removed(adoption: &Adoption<'_>, host: &str) -> Result<bool> {
+    let node = Api::<Node>::all(adoption.cluster.client.clone()).get_metadata_opt(host).await;
+    Ok(node.map_err(Error::during(format!("read node {host}")))?.is_none())
 }
 
 fn ready_on(pods: Vec<Pod>, host: &str) -> Result<Pod> {

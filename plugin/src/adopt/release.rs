@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{DaemonSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Container, Pod, PodTemplateSpec, Secret, Service};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 
@@ -67,10 +68,13 @@ impl Release {
         let node_agents = sets.into_iter().find(is_client);
 
         let mut release = Self { name, namespace: namespace.to_owned(), servers, node_agents, token: None, ca: None };
-        release.ca = release.secret(cluster, "ca-cert", "tls.crt").await?;
+        release.ca = match ca_secret(&release.servers) {
+            Some((name, key)) => release.secret(cluster, &name, &key).await?,
+            None => None,
+        };
         release.token = match &flags.consul_token_file {
             Some(path) => Some(std::fs::read_to_string(path).map_err(Error::during("read --consul-token-file"))?),
-            None => release.secret(cluster, "bootstrap-acl-token", "token").await?,
+            None => release.secret(cluster, &format!("{}-bootstrap-acl-token", release.prefix()), "token").await?,
         };
         release.token = release.token.map(|token| token.trim().to_owned());
         Ok(release)
@@ -100,23 +104,15 @@ impl Release {
 
     /// The Services that lead to its servers or node agents, also those that are not the chart's.
     pub(super) async fn services(&self, cluster: &Cluster) -> Result<Vec<Service>> {
-        let servers = self.servers.spec.as_ref().map(|spec| &spec.template);
-        let agents = self.node_agents.as_ref().and_then(|set| set.spec.as_ref()).map(|spec| &spec.template);
-        let labels = Vec::from_iter(servers.into_iter().chain(agents).map(template_labels));
-
-        let selects_consul = |service: &Service| {
-            let selector = service.spec.as_ref().and_then(|spec| spec.selector.clone()).unwrap_or_default();
-            let matches = |labels: &BTreeMap<_, _>| selector.iter().all(|(key, value)| labels.get(key) == Some(value));
-            !selector.is_empty() && labels.iter().any(matches)
-        };
+        let pods = self.pods(cluster).await?;
+        let selects_consul = |service: &Service| pods.iter().any(|pod| selects(service, pod));
 
         let api = Api::<Service>::namespaced(cluster.client.clone(), &self.namespace);
         Ok(list(&api, ListParams::default(), "Services").await?.into_iter().filter(selects_consul).collect())
     }
 
-    async fn secret(&self, cluster: &Cluster, suffix: &str, key: &str) -> Result<Option<String>> {
-        let name = format!("{}-{suffix}", self.prefix());
-        let secret = Api::<Secret>::namespaced(cluster.client.clone(), &self.namespace).get_opt(&name).await;
+    async fn secret(&self, cluster: &Cluster, name: &str, key: &str) -> Result<Option<String>> {
+        let secret = Api::<Secret>::namespaced(cluster.client.clone(), &self.namespace).get_opt(name).await;
         let secret = secret.map_err(Error::during(format!("read Secret {name}")))?;
 
         Ok(secret.and_then(|secret| String::from_utf8(secret.data?.remove(key)?.0).ok()))
@@ -137,6 +133,36 @@ pub(super) fn config_directory(pod: &Pod) -> Option<ConfigDirectory> {
     let mount = container(pod)?.volume_mounts.iter().flatten().find(|mount| mount.name == volume.name)?;
 
     Some(ConfigDirectory { config_map: volume.config_map.as_ref()?.name.clone(), path: mount.mount_path.clone() })
+}
+
+/// Lictor's node agents serve no DNS, so a Service with any other port than HTTP must lead to its servers.
+pub(super) fn leads_only_to_node_agents(service: &Service, pods: &[Pod]) -> bool {
+    let selects_server = pods.iter().any(|pod| is_server(pod) && selects(service, pod));
+    !selects_server && target_ports(service).all(|port| port == "8500" || port == "http")
+}
+
+/// By number or by name.
+pub(super) fn target_ports(service: &Service) -> impl Iterator<Item = String> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+
+    ports.map(|port| match port.target_port.clone().unwrap_or(IntOrString::Int(port.port)) {
+        IntOrString::Int(number) => number.to_string(),
+        IntOrString::String(name) => name,
+    })
+}
+
+fn selects(service: &Service, pod: &Pod) -> bool {
+    let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref()).filter(|labels| !labels.is_empty());
+    selector.is_some_and(|labels| labels.iter().all(|(key, value)| pod.labels().get(key) == Some(value)))
+}
+
+/// The name and the key of the Secret with the CA's certificate, which may be the user's own.
+fn ca_secret(servers: &StatefulSet) -> Option<(String, String)> {
+    let volumes = servers.spec.as_ref()?.template.spec.as_ref()?.volumes.as_ref()?;
+    let secret = volumes.iter().find(|volume| volume.name == "consul-ca-cert")?.secret.as_ref()?;
+    let key = secret.items.iter().flatten().next().map_or("tls.crt", |item| &item.key);
+
+    Some((secret.secret_name.clone()?, key.to_owned()))
 }
 
 fn template_labels(template: &PodTemplateSpec) -> BTreeMap<String, String> {

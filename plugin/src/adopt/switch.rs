@@ -10,9 +10,9 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use serde_json::{Map, Value, json};
 
-use super::Adoption;
 use super::agent::{Agent, each};
-use super::record::Record;
+use super::record::{OriginalService, Record};
+use super::{Adoption, release};
 use crate::cluster::list;
 use crate::output::some_of;
 use crate::{Error, FILE_NAME, Result};
@@ -25,7 +25,6 @@ pub(super) fn patch_params() -> PatchParams {
 }
 
 pub(super) async fn services_to_lictor(adoption: &Adoption<'_>, record: &Record) -> Result<()> {
-    let lictor = adoption.datacenter.names.labels();
     // An upgrade or a sync that no longer has a Service must not delete it.
     let kept = json!({
         "helm.sh/resource-policy": "keep",
@@ -33,7 +32,8 @@ pub(super) async fn services_to_lictor(adoption: &Adoption<'_>, record: &Record)
         "kustomize.toolkit.fluxcd.io/prune": "disabled",
     });
 
-    let switch = async |(name, original): (&String, &super::record::OriginalService)| {
+    let switch = async |(name, original): (&String, &OriginalService)| {
+        let lictor = successors(adoption, original);
         // Consul's servers find each other through unready addresses. Clients need ready ones.
         let spec = json!({"selector": replaced(&original.selector, &lictor), "publishNotReadyAddresses": false});
         patch_service(adoption, name, json!({"metadata": {"annotations": kept}, "spec": spec})).await
@@ -42,14 +42,18 @@ pub(super) async fn services_to_lictor(adoption: &Adoption<'_>, record: &Record)
 }
 
 pub(super) async fn services_to_consul(adoption: &Adoption<'_>, record: &Record) -> Result<()> {
-    let lictor = adoption.datacenter.names.labels();
-
     for (name, original) in &record.services {
-        let selector = replaced(&lictor, &original.selector);
+        let selector = replaced(&successors(adoption, original), &original.selector);
         let spec = json!({"selector": selector, "publishNotReadyAddresses": original.publish_not_ready_addresses});
         patch_service(adoption, name, json!({"spec": spec})).await?;
     }
     Ok(())
+}
+
+/// The labels of the pods that take over `service`.
+fn successors(adoption: &Adoption<'_>, service: &OriginalService) -> BTreeMap<String, String> {
+    let names = &adoption.datacenter.names;
+    if service.is_of_node_agents { names.node_agent_labels() } else { names.labels() }
 }
 
 /// Creates Lictor's node agents, which stay pending while Consul's have the port.
@@ -81,12 +85,23 @@ pub(super) async fn remove_consul_agents(adoption: &Adoption<'_>) -> Result<()> 
 
     // A run that continues may not have done so.
     set_node_agents(adoption, true).await?;
+    let mut old_pods = adoption.release.pods(adoption.cluster).await?;
+    old_pods.retain(|pod| !release::is_server(pod));
     patch_node_selector(adoption, "true".into()).await?;
 
     // They are fenced, so nothing waits for a graceful leave.
     let agents = ListParams::default().labels(&format!("{},component=client", adoption.release.selector()));
     let deleted = pods(adoption).delete_collection(&DeleteParams::default().grace_period(1), &agents).await;
-    deleted.map(drop).map_err(Error::during("delete the pods of Consul's node agents"))
+    deleted.map_err(Error::during("delete the pods of Consul's node agents"))?;
+
+    // This frees the port before the kubelet's shortest grace period ends. If it fails, the kubelet stops them.
+    let stop = async |pod: Pod| {
+        if let Ok(agent) = Agent::connect(adoption, pod, None).await {
+            agent.crash().await;
+        }
+        Ok(())
+    };
+    each(old_pods, stop).await.map(drop)
 }
 
 /// Lets the DaemonSet of Consul have pods again.
@@ -105,7 +120,7 @@ pub(super) async fn remove_lictor_agents(adoption: &Adoption<'_>) -> Result<()> 
         Some(pod) => Err(Error::new(format!("pod {} exists", pod.name_any()))),
         None => Ok(()),
     };
-    adoption.until("the operator to remove its node agents", are_gone).await
+    adoption.until("Lictor's operator, which must run, to remove its node agents", are_gone).await
 }
 
 pub(super) async fn lictor_agents(adoption: &Adoption<'_>) -> Result<Vec<Pod>> {

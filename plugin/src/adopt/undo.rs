@@ -5,7 +5,7 @@ use kube::api::ListParams;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::agent::{Agent, each};
+use super::agent::Agent;
 use super::contents::{Contents, Kind, string};
 use super::record::{Record, Stage};
 use super::{Adoption, fence, locks, registrations, release, switch};
@@ -49,20 +49,17 @@ pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<
 
 /// Lifts the fence. Lictor must have no clients.
 pub(super) async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
+    // After another run has switched, an open Consul would accept writes beside Lictor.
+    record.claim(adoption).await?;
     adoption.progress("lifting the fence");
-    fence::withdraw(adoption, &record.config_maps).await?;
     let was_switched = record.stage == Stage::Undoing;
     if was_switched {
         switch::services_to_consul(adoption, record).await?;
     }
 
-    let reopen = async {
-        let agents = adoption.until("Consul's pods", async || Agent::all(adoption).await).await?;
-        fence::until_mounted(adoption, &agents, false).await?;
-        fence::restart(adoption, &agents, false).await
-    };
     // Consul serves again even if the operator does not respond.
-    let (reopened, removed) = tokio::join!(reopen, switch::remove_lictor_agents(adoption));
+    let (reopened, removed) =
+        tokio::join!(fence::lift(adoption, &record.config_maps), switch::remove_lictor_agents(adoption));
     reopened.and(removed)?;
 
     if was_switched {
@@ -86,15 +83,13 @@ async fn stop_lictor(adoption: &Adoption<'_>) -> Result<()> {
             None => Ok(()),
         }
     };
-    adoption.until("the datacenter to hibernate", have_stopped).await
+    adoption.until("Lictor's operator, which must run, to stop the servers", have_stopped).await
 }
 
 /// Describes what an undo loses, and records how long Lictor's locks may be believed.
 async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String> {
-    let Adoption { cluster, datacenter, release, .. } = adoption;
-    let servers = release.pods(cluster).await?.into_iter().filter(release::is_server);
-    let servers = each(servers, |pod| Agent::connect(adoption, pod, release.token.clone())).await?;
-    let consul = Contents::read("Consul", &Agent::server(&servers)?.client).await?;
+    let Adoption { cluster, datacenter, .. } = adoption;
+    let consul = read_consul(adoption).await?;
 
     let reading = async {
         let servers = Servers::connect(cluster, datacenter).await?;
@@ -130,6 +125,25 @@ async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String>
     }
     lines.push("It also loses what is written from now on, and any change of config entries or intentions.".to_owned());
     Ok(lines.join("\n"))
+}
+
+/// Reads from the first of Consul's servers that responds. Without one, there is nothing to go back to.
+async fn read_consul(adoption: &Adoption<'_>) -> Result<Contents> {
+    let Adoption { cluster, release, .. } = adoption;
+    let mut failure = Error::new("no server of Consul runs");
+
+    for pod in release.pods(cluster).await?.into_iter().filter(release::is_server) {
+        let read = async {
+            let server = Agent::connect(adoption, pod, release.token.clone()).await?;
+            Contents::read("Consul", &server.client).await
+        };
+        match read.await {
+            Ok(contents) => return Ok(contents),
+            Err(error) => failure = error,
+        }
+    }
+
+    Err(failure.with_fix("Consul cannot serve again before its servers have a leader"))
 }
 
 fn lost_writes(consul: &Contents, lictor: &Contents, moved: &[registrations::Registrations]) -> Vec<String> {
