@@ -4,6 +4,7 @@
 mod address_change;
 mod audit;
 mod blocking;
+mod ca_configuration;
 mod certificates;
 mod changes;
 mod cli;

@@ -9,7 +9,7 @@ use lictor_types::ca::{CaSettings, GivenRoot};
 use lictor_types::issuer::{EXTERNAL, Provider, VAULT};
 use lictor_types::{ApiError, Credential, duration};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::decode::{self, Names};
 #[doc(hidden)]
@@ -19,6 +19,18 @@ pub use vault::{VaultAuth, VaultConfig};
 pub const PROVIDER: &str = "consul";
 /// The key type of all mesh certificates.
 pub const KEY_TYPE: &str = "ec";
+/// The keys of `Config` that hold no secret, including two without effect.
+const PUBLIC_KEYS: [&str; 9] = [
+    "CSRMaxConcurrent",
+    "CSRMaxPerSecond",
+    "ClusterID",
+    "IntermediateCertTTL",
+    "LeafCertTTL",
+    "PrivateKeyBits",
+    "PrivateKeyType",
+    "RootCertTTL",
+    "RotationPeriod",
+];
 
 /// The request body. Read-only fields that Consul clients send back are accepted and ignored.
 #[derive(Default, Deserialize)]
@@ -77,6 +89,16 @@ pub fn with_provider(mut body: Value) -> Result<(CaSettings, Provider), ApiError
     };
     let body = decode::from_value(body, Names::SnakeToo)?;
     Ok((settings(ConfigurationBody { provider: PROVIDER.into(), ..body })?, provider))
+}
+
+/// The keys of a request's `Config` that [`CaSettings`] covers, as they are written. It lacks the root and its key.
+#[doc(hidden)]
+pub fn written_settings(body: &Value) -> Map<String, Value> {
+    let config = body.as_object().into_iter().flatten().find(|(key, _)| key.eq_ignore_ascii_case("Config"));
+    let mut config = config.and_then(|(_, config)| config.as_object()).cloned().unwrap_or_default();
+
+    config.retain(|key, _| PUBLIC_KEYS.iter().any(|public| public.eq_ignore_ascii_case(&key.replace('_', ""))));
+    config
 }
 
 fn unknown_provider(name: &str) -> ApiError {

@@ -75,6 +75,9 @@ pub enum ExtendedCommand {
     /// Adds the change of a Kubernetes object to the history.
     #[n(13)]
     ReportChange(#[n(0)] Box<ReportedChange>),
+    /// Stores the CA's `Config` as a user has just written it, in JSON, or removes it.
+    #[n(14)]
+    SetWrittenCaConfig(#[n(0)] Option<String>),
 }
 
 impl ExtendedCommand {
@@ -88,6 +91,7 @@ impl ExtendedCommand {
                 | Self::Issuer(_)
                 | Self::Oidc(_)
                 | Self::ReportChange(_)
+                | Self::SetWrittenCaConfig(_)
         )
     }
 }

@@ -92,6 +92,17 @@ fn issuer_commands_are_stable() {
 }
 
 #[test]
+fn written_ca_config_is_stable() {
+    let config = Some("{}".to_owned());
+    let command = ExtendedCommand::SetWrittenCaConfig(config.clone());
+
+    check(
+        "extended-written-ca-config",
+        (command, ExtendedQuery::WrittenCaConfig, ExtendedAnswer::WrittenCaConfig(config)),
+    );
+}
+
+#[test]
 fn oidc_commands_are_stable() {
     let commands = [
         OidcCommand::Methods,

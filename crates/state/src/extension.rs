@@ -25,6 +25,9 @@ pub enum ExtendedChange {
     /// Of the mesh CA's outside issuer.
     #[n(2)]
     Issuer(#[n(0)] Box<IssuerChange>),
+    /// See [`Store::written_ca_config`].
+    #[n(3)]
+    WrittenCaConfig(#[n(0)] Option<String>),
 }
 
 /// A change as stored in a log entry. Its numbers differ from those of `Envelope`, so neither decodes as the other.
@@ -59,6 +62,10 @@ impl Store {
         let effect = match &envelope.change {
             ExtendedChange::Peering(change) => self.peerings.apply(&mut commit, &mut self.indexes, change),
             ExtendedChange::Issuer(change) => self.cluster.change_issuer(&mut commit, &mut self.indexes, change),
+            ExtendedChange::WrittenCaConfig(config) => {
+                self.cluster.written_ca_config = config.as_deref().map(Into::into);
+                Ok(Effect::Applied)
+            }
             ExtendedChange::Intentions(set) => {
                 // For `has_peered`.
                 self.indexes.tables.entry(Table::Peerings).or_insert(commit.at);

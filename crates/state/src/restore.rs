@@ -129,6 +129,7 @@ impl Store {
             next.cluster.authority = self.cluster.authority.take();
             next.cluster.issuer = self.cluster.issuer.take();
             next.cluster.issuer_index = self.cluster.issuer_index;
+            next.cluster.written_ca_config = self.cluster.written_ca_config.take();
         }
         next.cluster.removed_servers.extend(self.cluster.removed_servers.iter().cloned());
         *self = next;

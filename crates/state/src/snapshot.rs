@@ -79,6 +79,7 @@ mod section {
     pub(super) const IMPORTS: u32 = 201;
     pub(super) const PEER_SOURCES: u32 = 202;
     pub(super) const ISSUER: u32 = 210;
+    pub(super) const WRITTEN_CA_CONFIG: u32 = 211;
     pub(super) const HISTORY_BEGUN: u32 = 220;
     pub(super) const POLICY_HISTORY: u32 = 221;
     pub(super) const KV_HISTORY: u32 = 222;
@@ -185,6 +186,7 @@ impl Store {
             imported.len(),
             peer_sources.len(),
             issuer.len(),
+            self.written_ca_config().iter().len(),
             begun.len(),
             policy_history.len(),
             kv_history.len(),
@@ -238,6 +240,7 @@ impl Store {
         some_rows(to, section::IMPORTS, imported.into_iter())?;
         some_rows(to, section::PEER_SOURCES, peer_sources.into_iter())?;
         some_rows(to, section::ISSUER, issuer)?;
+        some_rows(to, section::WRITTEN_CA_CONFIG, self.written_ca_config().into_iter())?;
         some_rows(to, section::HISTORY_BEGUN, begun)?;
         some_rows(to, section::POLICY_HISTORY, policy_history.into_iter())?;
         some_rows(to, section::KV_HISTORY, kv_history.into_iter())?;
@@ -322,6 +325,9 @@ impl Store {
                 self.cluster.issuer_index = index;
                 self.cluster.issuer = issuer.map(Into::into);
             })?,
+            section::WRITTEN_CA_CONFIG => {
+                each(from, |config: &str| self.cluster.written_ca_config = Some(config.into()))?
+            }
             _ => self.read_history(section, from)?,
         }
         Ok(())

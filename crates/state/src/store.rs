@@ -235,6 +235,12 @@ impl Store {
         self.cluster.issuer_index
     }
 
+    /// The CA's `Config` as a user has written it, in JSON and without secrets. `None` if the settings show the same.
+    #[doc(hidden)]
+    pub fn written_ca_config(&self) -> Option<&str> {
+        self.cluster.written_ca_config.as_deref()
+    }
+
     /// The autopilot configuration. `None` until the first leader sets it.
     pub fn autopilot(&self) -> Option<&AutopilotConfig> {
         self.cluster.autopilot.as_deref()

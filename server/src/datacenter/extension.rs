@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use super::ServerDatacenter;
 use crate::history::{self, acting_for};
+use crate::leader::ca::written_config;
 
 impl ServerDatacenter {
     /// Retries within the hold time, so `command` must be idempotent.
@@ -73,6 +74,9 @@ impl ServerDatacenter {
                 acting_for(self.caller(credential), self.execute_issuer(credential, *command))
                     .await
                     .map(|()| ExtendedOutcome::Done)
+            }
+            ExtendedCommand::SetWrittenCaConfig(config) => {
+                Box::pin(written_config::store(self, credential, config)).await.map(|()| ExtendedOutcome::Done)
             }
             ExtendedCommand::Oidc(command) => Box::pin(self.execute_oidc(command)).await,
             ExtendedCommand::ReportChange(change) => {

@@ -9,6 +9,7 @@ use lictor_types::prepared_query::PreparedService;
 use lictor_types::{ApiError, Credential, ServiceIntentions, issuer, namespace_wildcard};
 
 use super::ServerDatacenter;
+use crate::leader::ca::written_config;
 
 /// Timeout of the request for another server's features.
 const REQUEST_LIMIT: Duration = Duration::from_secs(1);
@@ -19,7 +20,7 @@ impl ServerDatacenter {
         peering
             .into_iter()
             .chain(self.is_history_enabled().then_some(lictor_types::history::FEATURE))
-            .chain([namespace_wildcard::FEATURE, issuer::FEATURE, crate::acl::oidc::KIND])
+            .chain([namespace_wildcard::FEATURE, issuer::FEATURE, crate::acl::oidc::KIND, written_config::FEATURE])
             .map(str::to_owned)
             .collect()
     }

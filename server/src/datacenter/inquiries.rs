@@ -23,6 +23,8 @@ impl ServerDatacenter {
             let is_used = self.published.look(|store| match query {
                 ExtendedQuery::Issuer => store.issuer().is_some(),
                 ExtendedQuery::Changes(_) => store.has_history(),
+                // The settings are right without it.
+                ExtendedQuery::WrittenCaConfig => false,
                 _ => store.has_peered(),
             });
             return Err(if is_used { ApiError::no_leader() } else { extension::unsupported() });
@@ -116,6 +118,11 @@ impl ServerDatacenter {
             ExtendedQuery::Issuer => {
                 rules.require(&Requirement::read(Resource::Operator, ""))?;
                 Ok(ExtendedRead::new(store.issuer_index(), ExtendedAnswer::Issuer(self.issuer_status(&store)?)))
+            }
+            ExtendedQuery::WrittenCaConfig => {
+                rules.require(&Requirement::read(Resource::Operator, ""))?;
+                let config = store.written_ca_config().map(str::to_owned);
+                Ok(ExtendedRead::new(store.index(), ExtendedAnswer::WrittenCaConfig(config)))
             }
             ExtendedQuery::Changes(query) => {
                 let mut page = store.changes(query, Some(&rules), self.grants_peering(&rules, Access::Read));

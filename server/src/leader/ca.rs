@@ -23,6 +23,7 @@ mod custom_root;
 mod issuer;
 mod issuer_renewal;
 mod vault;
+pub(crate) mod written_config;
 
 use std::time::{Duration, SystemTime};
 

@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use axum::response::IntoResponse;
 use lictor_config::ca::{self, KEY_TYPE, PROVIDER};
+use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedCommand, ExtendedQuery};
 use lictor_types::ca::CaSettings;
 use lictor_types::error::ErrorKind;
 use lictor_types::issuer::{IssuerCommand, Provider};
-use lictor_types::{Answer, ApiError, Command, Consistency, Index, Query, duration};
+use lictor_types::{Answer, ApiError, Command, Consistency, Index, Query, QueryOptions, duration};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::ca_issuer;
 use crate::body::JsonBody;
-use crate::error::{HandlerResult, unexpected};
+use crate::error::{HandlerResult, HttpError, unexpected};
 use crate::extract::{ReadContext, WriteContext};
 
 /// Seconds of an hour.
@@ -45,7 +46,7 @@ pub(crate) async fn get(ctx: ReadContext) -> HandlerResult {
         || ApiError::failed("CA is uninitialized and unable to sign certificates yet: no leader has initialized it");
     let settings = settings.ok_or_else(absent)?;
     let issuer = ca_issuer::status(&ctx, ctx.freshness.consistency).await?;
-    let mut config = config(&settings);
+    let mut config = as_written(&ctx, &settings).await?.unwrap_or_else(|| config(&settings));
     if let Some(Ok(Value::Object(vault))) = issuer.as_ref().map(|it| serde_json::from_str(&it.vault)) {
         for (key, value) in
             vault.into_iter().filter(|(_, value)| ![Value::Null, json!(""), json!(false)].contains(value))
@@ -64,7 +65,33 @@ pub(crate) async fn get(ctx: ReadContext) -> HandlerResult {
     ctx.respond(meta, &shown)
 }
 
-/// The keys that were written, since Terraform takes any other for a change. Before the first write, all defaults.
+/// The `Config` of the last write, since Terraform takes any other for a change. `None` if the servers lack it.
+async fn as_written(ctx: &ReadContext, settings: &CaSettings) -> Result<Option<Value>, HttpError> {
+    let options = QueryOptions { consistency: ctx.freshness.consistency, block: None };
+    let read = ctx.datacenter().inquire(&ctx.credential, ExtendedQuery::WrittenCaConfig, options).await;
+    let written = match read.map(|read| read.answer) {
+        Ok(ExtendedAnswer::WrittenCaConfig(Some(written))) => written,
+        Err(error) if error != extension::unsupported() => return Err(error.into()),
+        _ => return Ok(None),
+    };
+
+    // It is outdated if an agent of an earlier release has written since.
+    let current = CaSettings { root: None, modify_index: Index(0), ..settings.clone() };
+    let describes_settings = |config: &Value| {
+        ca::with_provider(json!({"Provider": PROVIDER, "Config": config})).is_ok_and(|(read, _)| read == current)
+    };
+    let Some(mut config) = serde_json::from_str(&written).ok().filter(Value::is_object).filter(describes_settings)
+    else {
+        return Ok(None);
+    };
+
+    if let Some(root) = &settings.root {
+        config["RootCert"] = root.certificate.as_str().into();
+    }
+    Ok(Some(config))
+}
+
+/// The keys that the settings show to have been written. Before the first write, all defaults.
 fn config(settings: &CaSettings) -> Value {
     let keys = [
         (
@@ -87,16 +114,29 @@ fn config(settings: &CaSettings) -> Value {
 
 /// `PUT /v1/connect/ca/configuration`: replaces the configuration. Omitted fields revert to their defaults.
 pub(crate) async fn set(ctx: WriteContext, body: JsonBody) -> HandlerResult {
-    let (settings, provider) = ca::with_provider(lictor_config::decode::parse(&body.0)?)?;
+    let body = lictor_config::decode::parse(&body.0)?;
+    let written = Value::Object(ca::written_settings(&body));
+    let (settings, provider) = ca::with_provider(body)?;
+    let is_implied = written == config(&CaSettings { root: None, modify_index: Index(1), ..settings.clone() });
+
     let has_issuer = match ca_issuer::status(&ctx, Consistency::Default).await {
         // The write is denied too, and its error names the right permission.
         Err(error) if error.0.kind == ErrorKind::Forbidden => false,
         status => status?.is_some(),
     };
     if has_issuer || provider != Provider::BuiltIn {
-        return ca_issuer::execute(&ctx, IssuerCommand::Configure(settings, provider)).await;
+        ca_issuer::execute(&ctx, IssuerCommand::Configure(settings, provider)).await?;
+    } else {
+        ctx.write(Command::AuthorityConfigure(settings)).await?;
     }
-    ctx.write(Command::AuthorityConfigure(settings)).await?;
+
+    // The settings are in effect, so a failure here changes only how a read spells them.
+    let record = ExtendedCommand::SetWrittenCaConfig(Some(written.to_string()).filter(|_| !is_implied));
+    if let Err(error) = ctx.datacenter().execute(&ctx.credential, record).await
+        && !is_implied
+    {
+        tracing::warn!(%error, "the CA configuration is applied, but reads may show other keys than were written");
+    }
     Ok(().into_response())
 }
 

@@ -44,6 +44,9 @@ pub enum ExtendedQuery {
     /// The history of changes. It does not block.
     #[n(7)]
     Changes(#[n(0)] Box<HistoryQuery>),
+    /// The CA's `Config` as a user has last written it. It does not block.
+    #[n(8)]
+    WrittenCaConfig,
 }
 
 /// The result of an [`ExtendedQuery`].
@@ -75,6 +78,9 @@ pub enum ExtendedAnswer {
     /// Of [`ExtendedQuery::Changes`].
     #[n(7)]
     Changes(#[n(0)] HistoryPage),
+    /// Of [`ExtendedQuery::WrittenCaConfig`].
+    #[n(8)]
+    WrittenCaConfig(#[n(0)] Option<String>),
 }
 
 /// Like [`lictor_types::Read`], with the same fields.

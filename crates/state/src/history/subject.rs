@@ -69,6 +69,8 @@ impl<'a> Subject<'a> {
             }
             ExtendedChange::Intentions(set) => Some(Self::Intentions(&set.intentions.entry.name, None)),
             ExtendedChange::Issuer(_) => Some(Self::Ca),
+            // The change of the settings before it is recorded.
+            ExtendedChange::WrittenCaConfig(_) => None,
         }
     }
 

@@ -21,6 +21,7 @@ pub(crate) struct Cluster {
     pub(crate) issuer: Option<Arc<Issuer>>,
     /// The index of the issuer's last change, or 0.
     pub(crate) issuer_index: Index,
+    pub(crate) written_ca_config: Option<Arc<str>>,
     pub(crate) autopilot: Option<Arc<AutopilotConfig>>,
     /// Raft ids of removed servers.
     pub(crate) removed_servers: OrdSet<Key>,
