@@ -48,6 +48,12 @@ impl Registrations {
     }
 
     async fn send(&self, client: &Client, agent: &str) -> Result<()> {
+        // The pod's readiness probe would show this up to 10 s later.
+        let leader = client.get_json::<String>("/v1/status/leader", &[]).await;
+        if leader.map_err(Error::during(format!("reach {agent}")))?.0.is_empty() {
+            return Err(Error::new(format!("{agent} has no leader")));
+        }
+
         for Request { path, body, token } in &self.requests {
             // The agent keeps the token for the catalog, so it must not get a stronger one.
             let mut query = Vec::from_iter(Some(("token", token.as_str())).filter(|_| !token.is_empty()));
@@ -153,14 +159,11 @@ pub(super) async fn move_to_lictor(adoption: &Adoption<'_>, all: &[Registrations
         let attempt = async || {
             let pod = match &registrations.host {
                 Some(host) if is_removed(adoption, host).await? => return Ok(()),
-                Some(host) => ready_on(switch::lictor_agents(adoption).await?, host)?.name_any(),
+                Some(host) => pod_on(switch::lictor_agents(adoption).await?, host)?.name_any(),
                 None => format!("{}-{}", datacenter.names.server(), number % datacenter.spec.servers.replicas as usize),
             };
-            if !registrations.requests.is_empty() {
-                let agent = Servers::connect_to(cluster, servers::remote(datacenter, Some(pod.clone())), None).await?;
-                registrations.send(&agent.client, &pod).await?;
-            }
-            Ok(())
+            let agent = Servers::connect_to(cluster, servers::remote(datacenter, Some(pod.clone())), None).await?;
+            registrations.send(&agent.client, &pod).await
         };
         adoption.until(&format!("the successor of {}", registrations.node), attempt).await?;
 
@@ -183,7 +186,7 @@ pub(super) async fn move_to_consul(adoption: &Adoption<'_>, all: &[Registrations
             let mut pods = adoption.release.pods(adoption.cluster).await?;
             pods.retain(|pod| !super::release::is_server(pod));
 
-            let agent = Agent::connect(adoption, ready_on(pods, host)?, None).await?;
+            let agent = Agent::connect(adoption, pod_on(pods, host)?, None).await?;
             registrations.send(&agent.client, &agent.name()).await
         };
         adoption.until(&format!("Consul's agent on node {host}"), attempt).await
@@ -197,9 +200,9 @@ async fn is_removed(adoption: &Adoption<'_>, host: &str) -> Result<bool> {
     Ok(node.map_err(Error::during(format!("read node {host}")))?.is_none())
 }
 
-fn ready_on(pods: Vec<Pod>, host: &str) -> Result<Pod> {
+fn pod_on(pods: Vec<Pod>, host: &str) -> Result<Pod> {
     let is_on_host = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(host);
-    let pod = pods.into_iter().find(|pod| is_on_host(pod) && crate::pods::is_ready(pod));
+    let pod = pods.into_iter().find(|pod| is_on_host(pod) && pod.metadata.deletion_timestamp.is_none());
 
-    pod.ok_or_else(|| Error::new(format!("no agent is ready on node {host}")))
+    pod.ok_or_else(|| Error::new(format!("node {host} has no agent")))
 }
