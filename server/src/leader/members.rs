@@ -143,6 +143,12 @@ impl MemberTable {
     fn learn(&self, store: &Store, is_restored: bool) {
         let (now, cataloged) = (Instant::now(), catalog::members(store));
         let mut members = self.members.lock();
+        if is_restored {
+            // What only the replaced catalog had would be written over the restored nodes.
+            let gossiped = self.gossiped.lock();
+            members.retain(|tracked| tracked.by_itself || gossiped.contains_key(&tracked.member.name));
+        }
+
         // The catalog may lack any of them.
         members.sweep(usize::MAX);
         for member in cataloged {
@@ -420,6 +426,16 @@ pub(crate) mod tests {
     fn status(table: &MemberTable, name: &str) -> Option<MemberStatus> {
         table.review(Instant::now(), |_| true, |_| true, |_| Vec::new());
         table.list().into_iter().find(|it| it.name.as_str() == name).map(|it| it.status)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn restore_forgets_the_members_that_only_the_old_catalog_had() {
+        let table = at_a_new_leader([("imported".to_owned(), "passing")]);
+        send_keepalive(&table, member("heard", "a", "node"));
+
+        table.learn(&Store::new(), true);
+
+        assert_eq!([status(&table, "imported"), status(&table, "heard")], [None, Some(MemberStatus::Alive)]);
     }
 
     #[tokio::test(start_paused = true)]
