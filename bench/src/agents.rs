@@ -71,6 +71,11 @@ impl Process {
         eventually("the process exits", || self.child.try_wait()?.context("it runs")).map(drop).or_else(|_| self.kill())
     }
 
+    /// Freezes the process, or lets it run again.
+    pub(crate) fn set_paused(&self, is_paused: bool) -> anyhow::Result<()> {
+        Ok(kill_process(Pid::from_child(&self.child), if is_paused { Signal::STOP } else { Signal::CONT })?)
+    }
+
     /// Kills the process with SIGKILL.
     pub(crate) fn kill(&mut self) -> anyhow::Result<()> {
         self.child.kill()?;

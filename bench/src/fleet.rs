@@ -67,6 +67,9 @@ pub(crate) struct Flags {
     /// Time limit of each wait for the pods, and for an even spread after a restart.
     #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = value_parser!(u64).range(1..=600))]
     limit: u64,
+    /// Freezes the servers in the phase `stop`, until every simulated pod has stopped.
+    #[arg(long)]
+    freeze_at_stop: bool,
     /// Lets only this many pods start, or make their first calls, at the same time. By default all do.
     #[arg(long, value_name = "PODS", value_parser = value_parser!(u32).range(1..))]
     concurrency: Option<u32>,

@@ -40,6 +40,7 @@ impl ServerDatacenter {
             Operation::Keepalive(member) => self.keepalive(credential, member),
             Operation::Leave(node) => {
                 self.require_leader()?;
+                self.members.learn_one(&self.published.load(), &node);
                 self.members.left(&node);
                 Ok(Report::Done)
             }

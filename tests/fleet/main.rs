@@ -117,6 +117,14 @@ fn has_namespaces() -> bool {
 }
 
 #[test]
+fn mass_stop_while_the_servers_are_frozen_leaves_no_node() {
+    if has_namespaces() {
+        let run = Run::of(sized(70, 2_000), &binary("LICTOR_BINARY"), &["--phases=stop", "--freeze-at-stop"]);
+        run.assert_within_target(&[("stop", "nodes_left")]);
+    }
+}
+
+#[test]
 fn cost_per_sidecar_does_not_grow_with_the_fleet() {
     if !has_namespaces() {
         return;

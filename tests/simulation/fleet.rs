@@ -1,6 +1,7 @@
 //! Many pods on servers that are slow, lost or restarted: no live pod fails, and a dead one does.
 
 mod idle;
+mod leaves;
 mod overload;
 mod pod;
 mod silence;

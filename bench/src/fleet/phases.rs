@@ -68,6 +68,7 @@ pub(super) struct Fleet {
     directory: PathBuf,
     duration: Duration,
     limit: Duration,
+    freezes_at_stop: bool,
     /// The servers' memory before there was any pod.
     empty_memory: f64,
     /// Measured by the phase `idle`.
@@ -152,6 +153,7 @@ impl Fleet {
             directory: directory.to_owned(),
             duration: Duration::from_secs(flags.seconds),
             limit: Duration::from_secs(flags.limit),
+            freezes_at_stop: flags.freeze_at_stop,
             empty_memory,
             idle: None,
             change_costs: Vec::new(),

@@ -137,6 +137,11 @@ impl Servers {
         Ok(())
     }
 
+    /// Freezes all servers, or lets them run again.
+    pub(super) fn set_paused(&self, is_paused: bool) -> anyhow::Result<()> {
+        self.processes.iter().try_for_each(|process| process.set_paused(is_paused))
+    }
+
     /// How often the servers have marked a node failed, across restarts. Releases before 0.4.0 count nothing.
     pub(super) fn failures(&self) -> anyhow::Result<f64> {
         Ok(self.past_failures + metric_of_each(FAILURES)?.iter().sum::<f64>())

@@ -112,4 +112,5 @@ pub(super) const RESTART_BYTES: Measure = measure("bytes", "bytes per sidecar", 
 
 pub(super) const STOP_TIME: Measure = measure("time", "all simulated pods stop at once", "s", 1);
 pub(super) const STOP_WRITES: Measure = measure("writes", "writes per pod, with the operator's", "", 1).flat();
-pub(super) const STOP_NODES: Measure = measure("nodes_left", "their nodes that are left in the catalog", "", 0);
+pub(super) const STOP_NODES: Measure =
+    measure("nodes_left", "their nodes that are left in the catalog", "", 0).at_most(0.0);

@@ -166,6 +166,9 @@ pub struct ServerReport {
     /// The nodes whose streams have ended in a manner that proves nothing.
     #[n(8)]
     pub ended: Vec<NodeName>,
+    /// Those of `closed` that would have said so if they had only changed servers.
+    #[n(9)]
+    pub stopped: Option<BTreeSet<NodeName>>,
 }
 
 /// What the leader knows from the reports of all servers.

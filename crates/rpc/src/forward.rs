@@ -104,6 +104,8 @@ pub struct Forwarder {
     default_intention_allow: watch::Sender<Option<bool>>,
     /// Stopped by a leave.
     keepalive_tasks: Tasks,
+    /// Leads to the keepalive task, while one runs.
+    leave_requests: Mutex<Option<tokio::sync::mpsc::Sender<keepalive::LeaveRequest>>>,
     /// How often users' requests may leave a server that is only slow.
     retry_budget: TokenBucket,
     own: DatacenterRoute,
@@ -156,6 +158,7 @@ impl Forwarder {
             hold,
             call_timeout: Mutex::new(hold + CALL_SLACK),
             keepalive_tasks: tasks.child(),
+            leave_requests: Mutex::default(),
             retry_budget: retries::budget(),
             tasks,
             reconnections: watch::channel(0).0,

@@ -6,6 +6,7 @@
 //!                             <──   Notice                                 (each second: the streams that
 //!    Heartbeat { }            ──>                                           opened, closed or fell silent)
 //!                             <──   Notice { only what has changed }
+//!    Heartbeat { goodbye }    ──>     a leave, if it says so         ──>
 //! ```
 
 use futures_util::stream::BoxStream;
@@ -33,6 +34,27 @@ pub struct Heartbeat {
     /// Only the first message has it.
     #[n(0)]
     pub keepalive: Option<Box<Keepalive>>,
+    /// Whether it will send a [`Goodbye`], so that a close without one is a crash. Only the first message has it.
+    #[n(1)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    pub says_goodbye: bool,
+    /// Only the last message has it. A server of 0.4.0 takes that for a heartbeat.
+    #[n(2)]
+    pub goodbye: Option<Goodbye>,
+}
+
+/// Why a sidecar ends its stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum Goodbye {
+    /// It goes on with another server.
+    #[n(0)]
+    Moving,
+    /// It leaves the datacenter. The server passes that on even if the sidecar has exited by then.
+    #[n(1)]
+    Leaving,
 }
 
 /// A message of the server. Unless it is unsolicited, it responds to all heartbeats so far.
@@ -67,6 +89,14 @@ pub struct Notice {
     #[n(7)]
     #[cbor(default, skip_if = "std::ops::Not::not")]
     pub is_unsolicited: bool,
+    /// Whether the server carries out [`Goodbye::Leaving`]. Only the first message has it.
+    #[n(8)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    pub takes_leave: bool,
+    /// Whether the leader has accepted the leave.
+    #[n(9)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    pub has_left: bool,
 }
 
 /// Changes whenever a node, its services or its checks do. It is the same on every server.

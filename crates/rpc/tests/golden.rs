@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, Receipt, ServerReport};
 use lictor_rpc::forward::keepalive_batch::{BatchReport, BatchResponse, KeepaliveBatch};
-use lictor_rpc::heartbeats::{Heartbeat, NodeVersion, Notice};
+use lictor_rpc::heartbeats::{Goodbye, Heartbeat, NodeVersion, Notice};
 use lictor_rpc::stream::Topic;
 use lictor_rpc::stream::patch::Patch;
 use lictor_rpc::stream::wire::{Request, Response, Subscribe, Update};
@@ -115,6 +115,26 @@ fn heartbeat_messages_are_stable() {
     notice.is_relayed = true;
     notice.is_unsolicited = true;
     check("heartbeats", (Heartbeat::default(), Notice::default(), notice));
+}
+
+#[test]
+fn goodbyes_are_stable() {
+    let heartbeats = [None, Some(Goodbye::Moving), Some(Goodbye::Leaving)].map(|goodbye| {
+        let mut heartbeat = Heartbeat::default();
+        heartbeat.says_goodbye = goodbye.is_none();
+        heartbeat.goodbye = goodbye;
+        heartbeat
+    });
+    let notices = [true, false].map(|is_first| {
+        let mut notice = Notice::default();
+        notice.takes_leave = is_first;
+        notice.has_left = !is_first;
+        notice
+    });
+    let mut report = lictor_rpc::extension::ServerReport::default();
+    report.stopped = Some(["pod".parse().unwrap()].into());
+
+    check("goodbyes", (heartbeats.to_vec(), notices.to_vec(), report));
 }
 
 #[test]

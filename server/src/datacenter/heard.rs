@@ -53,6 +53,7 @@ pub(crate) enum Change {
     Opened(Arc<[u8]>),
     Silent,
     Closed,
+    Stopped,
     Ended,
 }
 
@@ -113,6 +114,10 @@ impl HeardSidecars {
                 }
                 Change::Silent => report.silent.push(node),
                 Change::Closed => report.closed.push(node),
+                Change::Stopped => {
+                    report.stopped.get_or_insert_default().insert(node.clone());
+                    report.closed.push(node);
+                }
                 Change::Ended => report.ended.push(node),
             }
         }

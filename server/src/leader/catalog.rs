@@ -88,6 +88,12 @@ pub(crate) fn members(store: &Store) -> Vec<Member> {
         .collect()
 }
 
+/// The node `name` as a member that is alive.
+pub(crate) fn member(store: &Store, name: &NodeName) -> Option<Member> {
+    let (node, services) = of_node(store, name)?;
+    Some(as_member(node, services.get("consul")))
+}
+
 /// Builds a partial member from the catalog. Its next keepalive fills in the rest.
 fn as_member(node: Node, server: Option<&NodeService>) -> Member {
     let role = if server.is_some() { "consul" } else { "node" };

@@ -223,6 +223,17 @@ impl MemberTable {
         self.changed.notify_one();
     }
 
+    /// Adds `node` from the catalog if the table lacks it, as that of a leader does that has only just been elected.
+    pub(crate) fn learn_one(&self, store: &Store, node: &NodeName) {
+        let mut members = self.members.lock();
+        if !members.contains_key(node)
+            && catalog::serf_health(store, node).is_some()
+            && let Some(member) = catalog::member(store, node)
+        {
+            add(&mut members, member, Instant::now());
+        }
+    }
+
     /// Records a graceful leave.
     pub(crate) fn left(&self, node: &NodeName) {
         if let Some(tracked) = self.members.lock().edit(node) {

@@ -43,7 +43,7 @@ pub use establish::Founding;
 pub use crate::compat::leader::*;
 
 /// Backoff after a leader task fails. Most failures mean lost leadership, which stops the tasks anyway.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs the leader tasks whenever this server is the leader, until `tasks` stop.
 pub async fn run(datacenter: Arc<ServerDatacenter>, founding: Arc<Founding>, tasks: Tasks) {

@@ -2,27 +2,30 @@
 //!
 //! Invariants
 //! - A stream counts only after the leader has accepted its keepalive, with the checks of any other.
-//! - Later heartbeats reach the leader only while the catalog lacks the node or has it as failed, or reports cannot.
+//! - A pod's later heartbeats reach the leader only while the catalog lacks the node or has it as failed, or reports
+//!   cannot. A client agent's all do, so that the leader notices two agents of one name.
+//! - A leave that has arrived is carried out, whatever becomes of the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::BoxStream;
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use lictor_agent_core::events::Cursor;
 use lictor_rpc::connection::Handler;
 use lictor_rpc::forward::keepalive_batch::Keepalive;
-use lictor_rpc::heartbeats::{Heartbeats, NodeVersion, Notice, Notices};
+use lictor_rpc::heartbeats::{Goodbye, Heartbeat, Heartbeats, NodeVersion, Notice, Notices};
 use lictor_rpc::relay;
 use lictor_runtime::PeerIdentity;
+use lictor_types::address_table::POD_UID_META;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
 use lictor_types::{ApiError, CheckStatus, Index, NodeName, encoding};
-use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{sleep, timeout};
 
 use super::RpcHandler;
 use crate::datacenter::heard::Change;
-use crate::leader::catalog;
+use crate::leader::{RETRY_INTERVAL, catalog};
 
 /// Timeout for the first message.
 const OPEN_LIMIT: Duration = Duration::from_secs(10);
@@ -30,6 +33,8 @@ const OPEN_LIMIT: Duration = Duration::from_secs(10);
 const QUEUED_MAX: usize = 64;
 /// A sidecar hangs up after this long without a byte, so its close proves nothing about it after a stall of the server.
 const HANGS_UP_AFTER: Duration = Duration::from_secs(30);
+/// How long a leave is retried. It covers an election among slow servers.
+const LEAVE_LIMIT: Duration = Duration::from_secs(30);
 
 struct HeartbeatStream {
     handler: RpcHandler,
@@ -37,7 +42,13 @@ struct HeartbeatStream {
     node: NodeName,
     /// Encoded, which takes a fraction of the memory.
     keepalive: Arc<[u8]>,
-    heartbeats: BoxStream<'static, ()>,
+    /// An item stands for all messages that have queued up.
+    heartbeats: BoxStream<'static, Option<Goodbye>>,
+    is_pod: bool,
+    /// See [`Heartbeat::says_goodbye`].
+    says_goodbye: bool,
+    goodbye: Option<Goodbye>,
+    has_begun_leave: bool,
     events: watch::Receiver<u64>,
     responses: u64,
     is_accepted: bool,
@@ -50,13 +61,20 @@ struct HeartbeatStream {
 
 pub(super) fn serve(handler: RpcHandler, node: NodeName, mut heartbeats: Heartbeats) -> Notices {
     let open = async move {
-        let keepalive = timeout(OPEN_LIMIT, heartbeats.next()).await.ok()??.keepalive?;
+        let Heartbeat { keepalive, says_goodbye, .. } = timeout(OPEN_LIMIT, heartbeats.next()).await.ok()??;
+        let keepalive = keepalive?;
+        let goodbyes = heartbeats.map(|heartbeat| heartbeat.goodbye).ready_chunks(QUEUED_MAX);
+
         Some(Box::new(HeartbeatStream {
             events: handler.datacenter.events.changes(),
             handler,
             node,
             keepalive: encoding::encode(&keepalive).into(),
-            heartbeats: heartbeats.map(drop).ready_chunks(QUEUED_MAX).map(drop).boxed(),
+            heartbeats: goodbyes.map(|queued| queued.into_iter().flatten().next()).boxed(),
+            is_pod: keepalive.1.meta.contains_key(POD_UID_META),
+            says_goodbye,
+            goodbye: None,
+            has_begun_leave: false,
             responses: 0,
             is_accepted: false,
             read_at: None,
@@ -74,14 +92,43 @@ pub(super) fn serve(handler: RpcHandler, node: NodeName, mut heartbeats: Heartbe
 impl HeartbeatStream {
     /// `None` once the client has closed the stream.
     async fn next(&mut self) -> Option<Notice> {
-        let is_unsolicited = self.responses > 0
-            && tokio::select! {
+        let mut is_unsolicited = false;
+        if self.responses > 0 && self.goodbye.is_none() {
+            tokio::select! {
                 biased;
-                heartbeat = self.heartbeats.next() => heartbeat.map(|()| false)?,
-                Ok(()) = self.events.changed() => true,
-            };
+                queued = self.heartbeats.next() => self.goodbye = queued?,
+                Ok(()) = self.events.changed(), if self.is_pod => is_unsolicited = true,
+            }
+        }
+
+        if self.goodbye.is_some() {
+            self.begin_leave()?.await.ok()?;
+            let mut notice = Notice::default();
+            notice.has_left = true;
+            return Some(notice);
+        }
+
         // Boxed, because it would otherwise enlarge every idle stream.
         Some(Box::pin(self.notice(is_unsolicited)).await)
+    }
+
+    /// Passes on the sidecar's leave, if it has sent one and that has not begun. The result completes on success.
+    fn begin_leave(&mut self) -> Option<oneshot::Receiver<()>> {
+        if self.goodbye != Some(Goodbye::Leaving) || std::mem::replace(&mut self.has_begun_leave, true) {
+            return None;
+        }
+
+        let (sender, has_left) = oneshot::channel();
+        let leave = leave(self.handler.clone(), self.node.clone(), encoding::decode(&self.keepalive).ok()?);
+        let node = self.node.clone();
+        self.handler.tasks.spawn(async move {
+            match timeout(LEAVE_LIMIT, leave).await.unwrap_or_else(|_| Err(ApiError::no_leader())) {
+                // The sidecar may have exited.
+                Ok(()) => drop(sender.send(())),
+                Err(error) => tracing::warn!(%node, %error, "failed to pass on a leave; the pod will fail instead"),
+            }
+        });
+        Some(has_left)
     }
 
     async fn notice(&mut self, is_unsolicited: bool) -> Notice {
@@ -96,13 +143,14 @@ impl HeartbeatStream {
             return notice;
         }
         notice.default_intention_allow = self.handler.default_intention_allow().filter(|_| self.responses == 0);
+        notice.takes_leave = self.is_pod && self.responses == 0;
         self.responses += 1;
         notice.node = self.changed_node();
         if self.is_accepted {
             datacenter.heard.record(&self.node, &self.keepalive);
         }
         let is_reported = self.is_accepted && !notice.is_relayed && !datacenter.heard.needs_keepalives();
-        let result = if is_reported && self.is_passing {
+        let result = if is_reported && self.is_passing && self.is_pod {
             datacenter.sidecars.record(&self.node);
             datacenter.heard.acknowledgement(*datacenter.load.is_led.borrow()).ok_or_else(ApiError::no_leader)
         } else {
@@ -127,7 +175,21 @@ impl HeartbeatStream {
         let (credential, member): Keepalive =
             encoding::decode(&self.keepalive).map_err(|error| ApiError::bad_request(error.to_string()))?;
         let request = Request::new(credential, RequestBody::Operate(Operation::Keepalive(member)));
-        match self.handler.handle(PeerIdentity::Client { node: self.node.to_string() }, request).await {
+        let mut call = self.handler.handle(PeerIdentity::Client { node: self.node.to_string() }, request);
+
+        // The agent is heard however long the leader takes.
+        let response = loop {
+            tokio::select! {
+                biased;
+                response = &mut call => break response,
+                Some(queued) = self.heartbeats.next() => self.goodbye = self.goodbye.or(queued),
+            }
+            if self.is_accepted {
+                self.handler.datacenter.heard.record(&self.node, &self.keepalive);
+            }
+        };
+
+        match response {
             Response::Report(servers) => {
                 self.is_accepted = true;
                 self.handler.datacenter.heard.record(&self.node, &self.keepalive);
@@ -154,13 +216,41 @@ impl HeartbeatStream {
     }
 }
 
+/// Sends the leave of the member of `keepalive` to the leader, until that accepts it.
+async fn leave(handler: RpcHandler, node: NodeName, (credential, member): Keepalive) -> Result<(), ApiError> {
+    loop {
+        // A StatefulSet gives the name to a new pod.
+        let listed = handler.datacenter.published.look(|store| catalog::member(store, &node));
+        if listed.is_some_and(|listed| !listed.id.eq_ignore_ascii_case(&member.id)) {
+            return Ok(());
+        }
+
+        let request = Request::new(credential.clone(), RequestBody::Operate(Operation::Leave(node.clone())));
+        match handler.handle(PeerIdentity::Client { node: node.to_string() }, request).await {
+            Response::Refused(error) if error.may_retry() => sleep(RETRY_INTERVAL).await,
+            Response::Refused(error) => return Err(error),
+            _ => return Ok(()),
+        }
+    }
+}
+
 impl Drop for HeartbeatStream {
     fn drop(&mut self) {
+        // A server that was slow sees the close of the connection before the messages that preceded it.
+        while let Some(Some(queued)) = self.heartbeats.next().now_or_never() {
+            self.goodbye = self.goodbye.or(queued);
+        }
+        self.begin_leave();
+
         let datacenter = &self.handler.datacenter;
-        // A sidecar that only tries this server closes the stream after the first response.
-        let is_evidence = self.responses > 1
-            && !datacenter.sidecars.is_stopping()
-            && !datacenter.load.was_late_within(HANGS_UP_AFTER);
-        datacenter.heard.remove(&self.node, &self.keepalive, if is_evidence { Change::Closed } else { Change::Ended });
+        let has_listened = !datacenter.sidecars.is_stopping() && !datacenter.load.was_late_within(HANGS_UP_AFTER);
+        let change = match self.goodbye {
+            Some(Goodbye::Leaving) => Change::Stopped,
+            None if has_listened && self.says_goodbye => Change::Stopped,
+            // A sidecar of 0.4.0 that only tries this server closes the stream after the first response.
+            None if has_listened && self.responses > 1 => Change::Closed,
+            _ => Change::Ended,
+        };
+        datacenter.heard.remove(&self.node, &self.keepalive, change);
     }
 }

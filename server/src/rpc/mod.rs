@@ -51,7 +51,7 @@ struct Port {
 pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport, tasks: Tasks) {
     let streams = Streams::start(Arc::clone(&datacenter), &tasks);
     let port = Port {
-        handler: Arc::new(RpcHandler { datacenter: Arc::clone(&datacenter), streams }),
+        handler: Arc::new(RpcHandler { datacenter: Arc::clone(&datacenter), streams, tasks: tasks.clone() }),
         agents: Arc::new(Semaphore::new(AGENTS_MAX)),
         logins: Arc::new(LoginQueue::new(Arc::clone(&transport))),
         tasks: tasks.clone(),
@@ -123,6 +123,8 @@ impl Port {
 struct RpcHandler {
     datacenter: Arc<ServerDatacenter>,
     streams: Arc<Streams>,
+    /// For the work that outlasts a connection.
+    tasks: Tasks,
 }
 
 impl Handler for RpcHandler {

@@ -22,22 +22,10 @@ fn latency_adds_one_attempt_at_a_time_and_one_dial_per_server() {
 }
 
 #[test]
-fn no_client_agent_fails_at_a_latency_of_a_second() {
-    assert_eq!(check_latency(Version::ClientAgent, 1_000, true), BTreeSet::new());
-}
-
-#[test]
-#[ignore = "known fault: slow servers fail client agents without gossip; see docs/explanation/server-outages.md"]
 fn no_client_agent_fails_under_slow_servers() {
-    for millis in [4_000, 8_000] {
+    for millis in [1_000, 4_000, 8_000] {
         assert_eq!(check_latency(Version::ClientAgent, millis, true), BTreeSet::new(), "{millis} ms");
     }
-}
-
-/// Checks only the load. The test above includes this one, and replaces it once its fault is fixed.
-#[test]
-fn client_agents_add_no_load_to_slow_servers() {
-    check_latency(Version::ClientAgent, 8_000, true);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use lictor_agent_core::serf::Pools;
 use lictor_agent_core::{Agent, AgentIdentity, events};
 use lictor_config::{Config, Flags, Host as Machine};
 use lictor_rpc::blocking_query::QueryWatcher;
-use lictor_rpc::forward::{KEEPALIVE_INTERVAL, RpcPool};
+use lictor_rpc::forward::{Forwarder, KEEPALIVE_INTERVAL, RpcPool};
 use lictor_runtime::clock::SimulatedClock;
 use lictor_runtime::fs::MemoryFs;
 use lictor_runtime::{Backoff, PeerIdentity, Resolver, Rng, SeededRng, Tasks};
@@ -16,7 +16,7 @@ use lictor_types::query::IntentionMatch;
 use lictor_types::rpc::{ReadRequest, Request, RequestBody, Response};
 use lictor_types::{Answer, Block, Consistency, Credential, Index, Member, Operation, Query, QueryOptions, Read};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::seconds;
 use crate::network::{Host, Network};
@@ -38,6 +38,7 @@ pub(super) struct Pod {
     pub(super) name: String,
     /// The model of a released sidecar has none.
     pub(super) agent: Option<Arc<Agent>>,
+    forwarder: Option<Arc<Forwarder>>,
     last_intention: Arc<Mutex<Index>>,
     host: Host,
     tasks: Tasks,
@@ -67,7 +68,8 @@ impl Pod {
         let identity = AgentIdentity::new(&config, id);
         let host = network.host(&name, PeerIdentity::Client { node: name.clone() });
         let transport = Arc::clone(&host.transport);
-        let mut pod = Self { name, agent: None, last_intention: Arc::default(), host, tasks: Tasks::new() };
+        let mut pod =
+            Self { name, agent: None, forwarder: None, last_intention: Arc::default(), host, tasks: Tasks::new() };
         let seen = Arc::clone(&pod.last_intention);
         let observe = move |read: Read| {
             let Answer::Intentions(intentions) = read.answer else { panic!("no intentions") };
@@ -87,6 +89,7 @@ impl Pod {
         enter(&agent, &forwarder);
         pod.tasks.spawn(events::follow(Arc::clone(&agent)));
         pod.agent = Some(agent);
+        pod.forwarder = Some(Arc::clone(&forwarder));
         let token = Arc::new(Arc::new(Credential::anonymous()).into());
         forwarder.stream_for(&token);
         let watcher = QueryWatcher { datacenter: forwarder, token, rng: deps.rng };
@@ -96,6 +99,18 @@ impl Pod {
 
     pub(super) fn last_intention(&self) -> Index {
         *self.last_intention.lock()
+    }
+
+    /// Stops as a sidecar does, which waits 2 s for its leave. Returns whether that was acknowledged.
+    pub(super) async fn stop(&self) -> bool {
+        let (agent, forwarder) = self.agent.as_ref().zip(self.forwarder.as_ref()).expect("a current pod");
+        agent.local.stop(seconds(2)).await;
+
+        let node = self.name.parse().expect("a legal name");
+        let left = timeout(seconds(2), forwarder.leave(&Credential::anonymous(), node)).await;
+        // The kernel delivers what was written, and then closes the connections.
+        self.tasks.cancel();
+        left == Ok(Ok(()))
     }
 
     /// kill -9: the kernel closes its connections.

@@ -15,8 +15,8 @@ use super::{Fleet, Version, seconds};
 use crate::run::on_simulated_time;
 use crate::servers::{Loss, SERVERS};
 
-/// For this long after a sidecar has connected, the servers take a closed stream for a change of servers. When
-/// [`Fleet::start`] returns, the pods are about half as old.
+/// For this long after a sidecar of 0.4.0 has connected, the servers take a closed stream for a change of servers.
+/// When [`Fleet::start`] returns, the pods are about half as old.
 const FIRST_MINUTE: Duration = seconds(60);
 
 impl Fleet {
@@ -155,6 +155,7 @@ fn reset_connections_fail_no_ready_pod_in_its_first_minute() {
     on_simulated_time(1, async {
         let fleet = Fleet::start(9, Version::Current).await;
         fleet.reset_all_connections().await;
+        assert!(!fleet.has_session(0));
         assert_eq!(fleet.disturbed(), BTreeSet::new());
     });
 }
@@ -177,7 +178,6 @@ fn pods_that_crash_together_fail() {
 }
 
 #[test]
-#[ignore = "known fault: a crash in a sidecar's first minute is no evidence; see docs/explanation/server-outages.md"]
 fn pods_that_crash_together_in_their_first_minute_fail() {
     check_crash_of_half(Duration::ZERO);
 }
@@ -198,7 +198,6 @@ fn check_crash_of_half(delay: Duration) {
 }
 
 #[test]
-#[ignore = "known fault: a crash in a sidecar's first minute is no evidence; see docs/explanation/server-outages.md"]
 fn pod_that_crashes_in_its_first_minute_loses_its_session_while_a_third_is_cut_off() {
     on_simulated_time(1, async {
         let fleet = Fleet::start(9, Version::Current).await;
@@ -211,6 +210,31 @@ fn pod_that_crashes_in_its_first_minute_loses_its_session_while_a_third_is_cut_o
 
         assert!(fleet.has_session(0), "a pod that is only cut off has lost its session");
         assert!(!fleet.has_session(5), "the crashed pod still has its session");
+    });
+}
+
+#[test]
+fn pods_that_have_just_changed_servers_are_not_taken_for_crashed() {
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(30, Version::Current).await;
+        let slow = (fleet.leader().life.0 + 1) % SERVERS;
+        fleet.budgets[slow].state.lock().latency = seconds(12);
+        sleep(seconds(25)).await;
+
+        fleet.cut_off(0..30);
+        fleet.budgets[slow].state.lock().latency = Duration::ZERO;
+        sleep(seconds(120)).await;
+        assert_eq!(fleet.disturbed(), BTreeSet::new());
+    });
+}
+
+#[test]
+fn mass_silence_ends_without_the_operator() {
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(6, Version::Current).await;
+        fleet.cut_off(0..3);
+        sleep(seconds(31 * 60)).await;
+        assert_eq!(fleet.disturbed(), (0..3).collect());
     });
 }
 

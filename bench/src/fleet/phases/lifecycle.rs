@@ -76,11 +76,19 @@ impl Fleet {
     /// Stops all simulated pods at once. The sidecar processes are then each other's only instances.
     pub(super) fn stop(&mut self, rows: &mut Vec<Row>) -> anyhow::Result<()> {
         let (counters, pods, began) = (servers::counters()?, self.all_pods(), Instant::now());
+        self.servers.set_paused(self.freezes_at_stop)?;
         let stops = self.expect(&pods, |simulation, pod| async move {
             simulation.stop(&pod).await;
             Ok(())
         });
         rows.push(targets::STOP_TIME.took(&stops.wait(began, self.limit), 100));
+
+        self.servers.set_paused(false)?;
+        // A timeout shows in the count below.
+        let _ = eventually("the servers carry out the leaves", || {
+            ensure!(!self.freezes_at_stop || self.running_nodes().left_behind()? == 0, "nodes are left");
+            Ok(())
+        });
         self.settle(Instant::now())?;
         rows.push(targets::STOP_WRITES.is((servers::counters()?.writes - counters.writes) / pods.len() as f64));
         rows.push(targets::STOP_NODES.is(self.running_nodes().left_behind()? as f64));

@@ -1,6 +1,6 @@
 //! Compares the nodes in the catalog with the pods that run.
 //!
-//! A sidecar that times out while it leaves may stay in the catalog, and is then marked failed. The benchmark runs no
+//! A sidecar of 0.4.0 that times out while it leaves may stay in the catalog, and is then marked failed. The benchmark runs no
 //! node GC, so such a node lasts into later phases, where it is no sign of a fault.
 
 use std::collections::BTreeSet;

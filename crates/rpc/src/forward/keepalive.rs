@@ -12,11 +12,12 @@ use lictor_runtime::Backoff;
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
 use lictor_types::{ApiError, Credential, Member, NodeName};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::contact::Choice;
 use super::keepalive_batch::Keepalive;
-use super::link::{Acknowledgement, Event, Link, has_stream};
+use super::link::{Acknowledgement, Event, Link, is_pod};
 use super::reported::Reported;
 use super::{Forwarder, completion, no_servers};
 use crate::connection::RpcError;
@@ -42,6 +43,9 @@ const LEAVE_LIMIT: Duration = Duration::from_secs(3);
 /// The part of that timeout spent waiting for an in-flight keepalive.
 const LAST_KEEPALIVE_LIMIT: Duration = Duration::from_secs(1);
 
+/// Is sent a value once the agent has left on its heartbeat stream, and is dropped if it cannot.
+pub(super) type LeaveRequest = oneshot::Sender<()>;
+
 /// Returns the maximum retry delay while no server is reachable, for a cluster of `members` agents.
 pub fn retry_spread(members: usize) -> Duration {
     (Duration::from_secs(members as u64) / RETRIES_PER_SECOND).min(RETRY_SPREAD_MAX)
@@ -60,12 +64,16 @@ impl Forwarder {
         self.pool.tolerate_slowness();
         self.contact.set(Choice::Searching(no_servers()));
         let keepalive = Arc::new((credential, member));
-        if has_stream(&keepalive) {
+        if is_pod(&keepalive) {
             self.set_reported(Reported::Pending);
         }
+
+        let (sender, leave_requests) = mpsc::channel(1);
+        *self.leave_requests.lock() = Some(sender);
         let task = KeepaliveTask {
             forwarder: Arc::clone(self),
             keepalive,
+            leave_requests,
             current: None,
             candidate: None,
             search_at: Some(Instant::now()),
@@ -83,16 +91,28 @@ impl Forwarder {
     /// No server acknowledged the leave; the member will be marked as failed.
     pub async fn leave(&self, credential: &Credential, node: NodeName) -> Result<(), ApiError> {
         let graceful_leave = async {
+            if self.leave_on_stream().await {
+                return Ok(());
+            }
+
             // A keepalive that arrived after the leave would revive the member, which would then be marked as failed.
             let _no_keepalive = timeout(LAST_KEEPALIVE_LIMIT, self.keepalive_lock.write()).await;
             self.keepalive_tasks.stop(LAST_KEEPALIVE_LIMIT).await;
             self.contact.set(Choice::Unmonitored);
-            self.operate(credential, Operation::Leave(node)).await
+            self.operate(credential, Operation::Leave(node)).await.map(drop)
         };
         match timeout(LEAVE_LIMIT, graceful_leave).await {
-            Ok(result) => result.map(|_| ()),
+            Ok(result) => result,
             Err(_) => Err(ApiError::new(ErrorKind::Uncertain, "graceful leave timed out: no server acknowledged it")),
         }
+    }
+
+    /// A slow server cancels a call whose caller has exited, but still reads the stream to its end.
+    async fn leave_on_stream(&self) -> bool {
+        let Some(requests) = self.leave_requests.lock().take() else { return false };
+        let (request, has_left) = oneshot::channel();
+
+        requests.try_send(request).is_ok() && has_left.await.is_ok()
     }
 
     /// Tries one of the other servers, a different one in each `round`, and advises it if it has contact with the
@@ -113,6 +133,7 @@ impl Forwarder {
 struct KeepaliveTask {
     forwarder: Arc<Forwarder>,
     keepalive: Arc<Keepalive>,
+    leave_requests: mpsc::Receiver<LeaveRequest>,
     /// The chosen server.
     current: Option<Link>,
     /// The server that replaces it by acknowledging a heartbeat, or without one by connecting.
@@ -134,6 +155,11 @@ impl KeepaliveTask {
             let search_at = self.search_at.filter(|_| self.candidate.is_none());
             tokio::select! {
                 biased;
+                Some(request) = self.leave_requests.recv() => {
+                    if let Some(link) = self.current.take_if(|link| link.takes_leave()) {
+                        return self.leave(link, request).await;
+                    }
+                }
                 event = completion(self.current.as_mut().map(Link::next)) => self.handle_current(event),
                 event = completion(self.candidate.as_mut().map(Link::next)) => self.handle_candidate(event),
                 advice = self.forwarder.contact.next_advice() => advice.into_iter().for_each(|it| self.follow_advice(it)),
@@ -142,10 +168,20 @@ impl KeepaliveTask {
         }
     }
 
+    async fn leave(mut self, link: Link, request: LeaveRequest) {
+        self.set_candidate(None);
+
+        if link.leave().await {
+            self.forwarder.contact.set(Choice::Unmonitored);
+            // The caller may have timed out.
+            let _ = request.send(());
+        }
+    }
+
     fn handle_current(&mut self, event: Event) {
         let Some(server) = self.current.as_ref().map(|link| link.address.clone()) else { return };
         match event {
-            Event::Connected => {}
+            Event::Connected | Event::Left => {}
             Event::Changed(versions) => self.forwarder.set_reported(Reported::Versions(*versions)),
             Event::Sent => self.search_at = self.search_at.or(Some(Instant::now() + OVERDUE_AFTER)),
             Event::Acknowledged(acknowledgement) => self.acknowledge(&server, *acknowledgement),
@@ -180,7 +216,7 @@ impl KeepaliveTask {
                 self.search_at = Some(Instant::now() + OVERDUE_AFTER);
                 self.handle_current(event);
             }
-            Event::Connected | Event::Sent | Event::Changed(_) => {}
+            Event::Connected | Event::Sent | Event::Changed(_) | Event::Left => {}
             Event::Acknowledged(acknowledgement) if self.is_searching => {
                 self.adopt_candidate(&server);
                 self.acknowledge(&server, *acknowledgement);
@@ -192,14 +228,16 @@ impl KeepaliveTask {
                 self.acknowledge(&server, *acknowledgement);
             }
             Event::Acknowledged(_) | Event::Unavailable(_) => {
-                self.candidate = None;
+                self.set_candidate(None);
                 self.back_off();
             }
         }
     }
 
     fn adopt_candidate(&mut self, server: &str) {
-        self.current = self.candidate.take();
+        let previous = std::mem::replace(&mut self.current, self.candidate.take());
+        self.retire(previous);
+
         self.acknowledged = 0;
         self.forwarder.contact.set(Choice::Server(server.to_owned()));
     }
@@ -236,7 +274,7 @@ impl KeepaliveTask {
         self.tried.clear();
         if std::mem::take(&mut self.is_searching) {
             tracing::info!(server, "reached a server");
-            self.candidate = None;
+            self.set_candidate(None);
             forwarder.reconnections.send_modify(|count| *count += 1);
         }
         self.acknowledged += 1;
@@ -289,7 +327,18 @@ impl KeepaliveTask {
     }
 
     fn try_server(&mut self, address: String) {
-        self.candidate = Some(Link::open(Arc::clone(&self.forwarder), address, Arc::clone(&self.keepalive)));
+        self.set_candidate(Some(Link::open(Arc::clone(&self.forwarder), address, Arc::clone(&self.keepalive))));
+    }
+
+    fn set_candidate(&mut self, link: Option<Link>) {
+        let previous = std::mem::replace(&mut self.candidate, link);
+        self.retire(previous);
+    }
+
+    fn retire(&self, link: Option<Link>) {
+        if let Some(link) = link {
+            self.forwarder.keepalive_tasks.spawn(link.retire());
+        }
     }
 
     /// Schedules the next attempt of a search. Advice that has failed is not retried.

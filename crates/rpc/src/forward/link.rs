@@ -1,28 +1,32 @@
 //! The heartbeats to one server. They have a fixed rate, whatever the server responds.
 //!
-//! A sidecar sends them on a stream where the server has one. Otherwise each is a keepalive call.
+//! An agent without gossip sends them on a stream where the server has one. Otherwise each is a keepalive call.
 
 mod streaming;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_runtime::transport::Boxed;
 use lictor_types::ApiError;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
-use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::keepalive_batch::Keepalive;
 use super::reported::Versions;
 use super::{Forwarder, KEEPALIVE_INTERVAL};
 use crate::connection::RpcError;
+use crate::heartbeats::Goodbye;
 use crate::relay;
 use lictor_types::address_table::POD_UID_META;
 
 /// Timeout of a keepalive. It is far above the servers' hold, and only ends the call.
 const KEEPALIVE_LIMIT: Duration = Duration::from_secs(20);
+/// How long a stream stays open after its goodbye. Closing it discards what is not yet written.
+const GOODBYE_LIMIT: Duration = Duration::from_secs(2);
 
 /// What happens on a link.
 pub(super) enum Event {
@@ -34,6 +38,8 @@ pub(super) enum Event {
     Changed(Box<Versions>),
     /// The server responds, but the leader may not hear of this agent through it.
     Unavailable(ApiError),
+    /// The leader has accepted the leave.
+    Left,
     /// The last event.
     Lost(RpcError),
 }
@@ -52,6 +58,15 @@ pub(super) struct Link {
     pub(super) address: String,
     events: mpsc::Receiver<Event>,
     running: Boxed<'static, Result<Infallible, RpcError>>,
+    stream: Arc<StreamState>,
+}
+
+/// What a link and its heartbeat stream share.
+#[derive(Default)]
+struct StreamState {
+    is_open: AtomicBool,
+    takes_leave: AtomicBool,
+    goodbye: watch::Sender<Option<Goodbye>>,
 }
 
 struct Heartbeats {
@@ -59,13 +74,47 @@ struct Heartbeats {
     address: String,
     keepalive: Arc<Keepalive>,
     events: mpsc::Sender<Event>,
+    stream: Arc<StreamState>,
 }
 
 impl Link {
     pub(super) fn open(forwarder: Arc<Forwarder>, address: String, keepalive: Arc<Keepalive>) -> Self {
         let (sender, events) = mpsc::channel(2);
-        let heartbeats = Heartbeats { forwarder, address: address.clone(), keepalive, events: sender };
-        Self { address, events, running: Box::pin(heartbeats.run()) }
+        let stream = Arc::<StreamState>::default();
+        let heartbeats =
+            Heartbeats { forwarder, address: address.clone(), keepalive, events: sender, stream: Arc::clone(&stream) };
+
+        Self { address, events, running: Box::pin(heartbeats.run()), stream }
+    }
+
+    /// Closes it in a manner that the server does not take for a crash.
+    pub(super) async fn retire(mut self) {
+        if self.stream.is_open.load(Ordering::Relaxed) {
+            let _either = timeout(GOODBYE_LIMIT, self.say(Goodbye::Moving)).await;
+        }
+    }
+
+    /// Whether [`Self::leave`] has any effect.
+    pub(super) fn takes_leave(&self) -> bool {
+        self.stream.takes_leave.load(Ordering::Relaxed)
+    }
+
+    /// Leaves the datacenter through this server. Returns false if the stream ends without a confirmation.
+    pub(super) async fn leave(mut self) -> bool {
+        self.say(Goodbye::Leaving).await
+    }
+
+    /// Runs the stream to its end, and returns whether the server has confirmed a leave.
+    async fn say(&mut self, goodbye: Goodbye) -> bool {
+        self.stream.goodbye.send_replace(Some(goodbye));
+
+        loop {
+            match self.next().await {
+                Event::Left => return true,
+                Event::Lost(_) => return false,
+                _ => {}
+            }
+        }
     }
 
     /// Cancel-safe.
@@ -146,7 +195,11 @@ impl Heartbeats {
     }
 }
 
-/// Only pods open a stream. The leader compares the times of other agents' keepalives with gossip.
-pub(super) fn has_stream((_, member): &Keepalive) -> bool {
+/// An agent with gossip opens no stream. The leader compares the times of its keepalives with gossip.
+pub(super) fn has_stream(keepalive: &Keepalive) -> bool {
+    is_pod(keepalive) || keepalive.1.port == 0
+}
+
+pub(super) fn is_pod((_, member): &Keepalive) -> bool {
     member.meta.contains_key(POD_UID_META)
 }

@@ -3,7 +3,8 @@
 //! Invariants
 //! - Timers stop while a server is busy, and restart after a lost server, a new leader or a mass silence. No keepalive
 //!   shortens a restarted timer.
-//! - During a mass silence, silence alone fails and reaps no pod, and ends no session. No timer ends that state.
+//! - During a mass silence, silence alone fails and reaps no pod, and ends no session. Time ends that state only
+//!   while the servers hear other pods, and no operator reports.
 //! - While the operator reports, silence alone costs a pod only its sessions, unless its Kubernetes node is silent too.
 //! - Evidence always counts: the operator's veto, and a deregistration. So does a closed heartbeat stream, but a
 //!   firewall can close one too, so while the operator reports it only ends the pod's sessions.
@@ -24,6 +25,8 @@ const SILENT_AFTER: Duration = Duration::from_secs(9);
 /// A mass silence is more than this share of the pods, and at least [`MASS_PODS_MIN`].
 const MASS_PERCENT: usize = 15;
 const MASS_PODS_MIN: usize = 3;
+/// Without an operator, nothing else shows that a pod has stopped while the servers could not hear it.
+const MASS_SILENCE_LIMIT: Duration = Duration::from_secs(30 * 60);
 /// A server whose reports have stopped for this long is lost.
 const SERVER_REPORT_LIFETIME: Duration = Duration::from_secs(5);
 /// Covers a failover between the operator's replicas.
@@ -49,6 +52,8 @@ pub(super) struct Hearing {
     /// Those that Kubernetes keeps in service, so that each is logged once.
     spared: BTreeSet<NodeName>,
     is_mass: bool,
+    /// Since when there is a mass silence in which some pods are heard, and no operator reports.
+    unattended_since: Option<Instant>,
 }
 
 /// What the leader observes of itself at a review.
@@ -87,7 +92,7 @@ impl Hearing {
         uncounted
     }
 
-    fn detect_mass(&mut self, silent: usize, pods: usize) {
+    fn detect_mass(&mut self, silent: usize, heard: usize, pods: usize) {
         let is_mass = silent >= MASS_PODS_MIN && silent * 100 > pods * MASS_PERCENT;
         match (std::mem::replace(&mut self.is_mass, is_mass), is_mass) {
             (false, true) => tracing::warn!(
@@ -101,6 +106,15 @@ impl Hearing {
             }
             _ => {}
         }
+
+        // If no pod is heard, it is the servers that are cut off.
+        let is_unattended = is_mass && heard > 0 && self.pod_report.is_none();
+        self.unattended_since = is_unattended.then(|| self.unattended_since.unwrap_or_else(Instant::now));
+    }
+
+    /// Whether a mass silence has lasted too long to excuse a pod that was last heard at `heard_at`.
+    fn has_given_up_on(&self, heard_at: Instant) -> bool {
+        self.unattended_since.is_some_and(|since| since.max(heard_at).elapsed() > MASS_SILENCE_LIMIT)
     }
 
     fn is_vetoed(&self, node: &NodeName) -> bool {
@@ -145,6 +159,7 @@ impl MemberTable {
         let defers_reaping = hearing.is_mass || hearing.pod_report.is_some();
         let mut pods = 0;
         let mut silent = 0;
+        let mut heard = 0;
         let mut failed = 0;
         let mut timed_out = Vec::new();
         let mut closed = Vec::new();
@@ -165,7 +180,9 @@ impl MemberTable {
                     let is_over = now - tracked.at > FAILED_AFTER + tracked.uncounted && !hearing.is_restarting();
                     // A pod that closed its stream before a restart may have moved to the server that is lost.
                     let has_closed = tracked.closed_at > hearing.restarted_at;
-                    let has_evidence = has_closed && hearing.pod_report.is_none() || hearing.is_vetoed(name);
+                    let has_evidence = has_closed && hearing.pod_report.is_none()
+                        || hearing.is_vetoed(name)
+                        || hearing.has_given_up_on(tracked.at);
                     if !has_evidence && listing(name) == Listing::Listed {
                         silent += 1;
                         closed.extend((is_over && has_closed).then(|| name.clone()));
@@ -174,11 +191,12 @@ impl MemberTable {
                         tracked.fail(now);
                     }
                 }
+                MemberStatus::Alive => heard += 1,
                 _ => {}
             }
         });
         hearing.silent = silent + failed;
-        hearing.detect_mass(silent, pods);
+        hearing.detect_mass(silent, heard, pods);
         let logged = std::mem::take(&mut hearing.spared);
         if hearing.is_mass || hearing.is_restarting() || timed_out.is_empty() {
             return closed;
@@ -275,7 +293,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn mass_silence_ends_by_keepalives_or_evidence_and_never_by_time() {
+    async fn mass_silence_ends_by_time_only_while_other_pods_are_heard() {
+        let table = ten_pods().await;
+        assert_eq!(run(&table, 3_600, 0..0, CALM, Listing::Listed).await, 0);
+        assert_eq!(run(&table, 1_790, 3..10, CALM, Listing::Listed).await, 0);
+        assert_eq!(run(&table, 20, 3..10, CALM, Listing::Listed).await, 3);
+        assert!(!table.is_mass_silence());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn mass_silence_ends_by_keepalives_or_evidence() {
         for (heard, listing, failed) in
             [(1..10, Listing::Listed, 1), (3..10, Listing::Vetoed, 3), (3..10, Listing::Absent, 3)]
         {

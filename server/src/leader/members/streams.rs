@@ -15,7 +15,7 @@ use super::MemberTable;
 use crate::datacenter::heard::STREAM_SILENT_AFTER;
 use crate::leader::catalog;
 
-/// A sidecar that changes or tries servers closes one of its two streams, which a slow one does this much later.
+/// A sidecar of 0.4.0 that changes or tries servers closes one of its two streams, which a slow one does this much later.
 const SETTLED_AFTER: Duration = Duration::from_secs(60);
 
 /// What one server has reported.
@@ -58,7 +58,8 @@ impl MemberTable {
                 let id = streams.remove(node).filter(|_| !has_moved);
                 let Some(tracked) = id.and_then(|id| members.timers(node, &id)) else { continue };
                 tracked.at = tracked.keepalive_at.max(heard_at);
-                tracked.closed_at = closed_at.filter(|_| now - tracked.keepalive_at > SETTLED_AFTER);
+                let has_stopped = report.stopped.as_ref().is_some_and(|stopped| stopped.contains(node));
+                tracked.closed_at = closed_at.filter(|_| has_stopped || now - tracked.keepalive_at > SETTLED_AFTER);
             }
         }
         for (node, id) in &streams {
@@ -68,7 +69,7 @@ impl MemberTable {
             tracked.closed_at = None;
         }
         let next = has_list.then_some((report.list, report.sequence.wrapping_add(1)));
-        let has_sidecars = report.sidecars > 0;
+        let has_sidecars = report.sidecars > 0 || !streams.is_empty();
         let server = ReportingServer { at: now, has_sidecars, is_busy: report.is_busy, next, streams };
         servers.insert(report.server.clone(), server);
         has_list

@@ -1,14 +1,15 @@
 //! The sidecar's end of the [heartbeat stream](crate::heartbeats). No timeout closes it.
 
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lictor_types::encoding;
 use parking_lot::Mutex;
 use tokio::sync::{RwLockReadGuard, mpsc};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
-use super::{Acknowledgement, Event, Heartbeats, KEEPALIVE_INTERVAL, KEEPALIVE_LIMIT, Keepalive, Versions};
+use super::{Acknowledgement, Event, Heartbeats, KEEPALIVE_INTERVAL, KEEPALIVE_LIMIT, Keepalive, Versions, is_pod};
 use crate::connection::{RpcConnection, RpcError};
 use crate::heartbeats::{Heartbeat, METHOD, Notice};
 
@@ -31,12 +32,18 @@ impl Heartbeats {
             let in_flight = InFlight::default();
             let (sender, queue) = mpsc::channel(1);
             self.begin_heartbeat(&in_flight).await;
+
+            self.stream.is_open.store(true, Ordering::Relaxed);
             let end = tokio::select! {
                 biased;
-                end = self.receive(connection, queue, &in_flight) => end?,
+                end = self.receive(connection, queue, &in_flight) => end,
                 never = self.send(sender, &in_flight) => match never {},
             };
-            match end {
+            self.stream.is_open.store(false, Ordering::Relaxed);
+            self.stream.takes_leave.store(false, Ordering::Relaxed);
+
+            match end? {
+                _ if self.stream.goodbye.borrow().is_some() => return Err(connection.closed_stream()),
                 End::Unsupported => return Ok(()),
                 End::Closed if opened_at.elapsed() < STABLE_AFTER => return Err(connection.closed_stream()),
                 // The agent's certificate has expired, or the server is stopping. The next attempt shows which.
@@ -46,13 +53,19 @@ impl Heartbeats {
     }
 
     async fn send<'a>(&'a self, sender: mpsc::Sender<Vec<u8>>, in_flight: &InFlight<'a>) -> Infallible {
-        loop {
-            sleep(KEEPALIVE_INTERVAL).await;
+        let mut goodbye = self.stream.goodbye.subscribe();
+
+        while timeout(KEEPALIVE_INTERVAL, goodbye.wait_for(Option::is_some)).await.is_err() {
             self.forwarder.pool.retain(&self.address);
             self.begin_heartbeat(in_flight).await;
             // A full queue already holds a heartbeat, and the responses show why one is closed.
             let _ = sender.try_send(encoding::encode(&Heartbeat::default()));
         }
+
+        let last = Heartbeat { goodbye: *goodbye.borrow(), ..Heartbeat::default() };
+        // `receive` notices a closed stream.
+        let _ = sender.send(encoding::encode(&last)).await;
+        std::future::pending().await
     }
 
     async fn begin_heartbeat<'a>(&'a self, in_flight: &InFlight<'a>) {
@@ -77,7 +90,8 @@ impl Heartbeats {
         queue: mpsc::Receiver<Vec<u8>>,
         in_flight: &InFlight<'_>,
     ) -> Result<End, RpcError> {
-        let first = encoding::encode(&Heartbeat { keepalive: Some(Box::new(Keepalive::clone(&self.keepalive))) });
+        let keepalive = Some(Box::new(Keepalive::clone(&self.keepalive)));
+        let first = encoding::encode(&Heartbeat { keepalive, says_goodbye: true, goodbye: None });
         let Some(mut notices) = Box::pin(connection.open_call::<Notice>(METHOD, first, queue)).await? else {
             return Ok(End::Unsupported);
         };
@@ -85,12 +99,18 @@ impl Heartbeats {
         let mut events = None;
         let mut default_intention_allow = None;
         while let Some(notice) = notices.message().await.map_err(|status| connection.failure(&status))? {
+            if notice.has_left {
+                self.emit(Event::Left).await;
+                continue;
+            }
+            self.stream.takes_leave.fetch_or(notice.takes_leave, Ordering::Relaxed);
+
             node = notice.node.or(node);
             events = notice.events.or(events);
             default_intention_allow = notice.default_intention_allow.or(default_intention_allow);
             let is_relayed = notice.is_relayed;
             let versions = node.zip(events.clone()).map(|(node, events)| Versions { node, events });
-            let versions = versions.filter(|_| !is_relayed);
+            let versions = versions.filter(|_| !is_relayed && is_pod(&self.keepalive));
             let event = if notice.is_unsolicited {
                 let Some(versions) = versions else { continue };
                 Event::Changed(Box::new(versions))
