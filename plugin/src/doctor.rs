@@ -4,6 +4,7 @@ mod audit;
 mod auth_methods;
 mod cilium;
 mod conditions;
+mod cpu;
 mod exposure;
 mod gateways;
 mod installation;
@@ -62,6 +63,7 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
         add("backups", backups(cluster, datacenter).await);
         add("dns", dns(cluster, datacenter).await);
         add("sidecars", pods::sidecars(cluster, datacenter).await);
+        add("cpu", cpu::check(cluster, datacenter).await);
         add("settings", settings::check(cluster, datacenter).await);
         add("catalog", pods::catalog(cluster, datacenter).await);
         add("exposure", exposure::check(cluster, datacenter).await);

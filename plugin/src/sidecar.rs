@@ -7,13 +7,15 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use lictor_operator::shared::{HTTP_PORT, INJECTED_LABEL, Names, SIDECAR, datacenter_of};
+use lictor_operator::shared::{HEALTH_PORT, HTTP_PORT, INJECTED_LABEL, Names, SIDECAR, datacenter_of};
 use lictor_pod::PodConfig;
 use lictor_pod::gateway::OWNER_LABEL;
 use lictor_redirect::RedirectConfig;
 
 use crate::cluster::{Cluster, list};
 use crate::datacenter::Datacenter;
+use crate::servers::Servers;
+use crate::tunnel::{Pods, Remote};
 use crate::{Error, Result};
 
 /// Field selector of the pods that have not terminated.
@@ -157,6 +159,12 @@ impl Sidecar {
 
     pub(crate) fn is_terminating(&self) -> bool {
         self.pod.metadata.deletion_timestamp.is_some()
+    }
+
+    pub(crate) async fn connect_to_health_port(&self, cluster: &Cluster) -> Result<Servers> {
+        let pods = Pods::Named(self.pod.name_any());
+        Servers::connect_to(cluster, Remote { namespace: self.namespace().to_owned(), pods, port: HEALTH_PORT }, None)
+            .await
     }
 
     pub(crate) fn logs_command(&self) -> String {

@@ -296,6 +296,24 @@ tests:
         exp_samples:
           - {labels: '{alertname="LictorMeshConnectionsFailing", severity="warning", outcome="unreachable"}', value: 1}
 
+  - name: one sidecar starves, and another waits now and then
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'lictor_sidecar_cpu_wait_seconds_total{lictor_datacenter="$datacenter"}'
+        values: 0+50x20
+      - series: 'lictor_sidecar_cpu_wait_seconds_total{lictor_datacenter="$datacenter", pod="calm"}'
+        values: 0+6x20
+    promql_expr_test:
+      - eval_time: 9m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorSidecarStarved", severity="warning"}', value: 1}
+
   - name: all volumes are lost
     interval: 1m
     input_series:

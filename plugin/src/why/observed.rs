@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use kube::ResourceExt;
 use lictor_client::ClientError;
-use lictor_operator::shared::HEALTH_PORT;
 use lictor_pod::failures::{self, Failure};
 use lictor_pod::listeners::{self, Listener};
 use serde::de::DeserializeOwned;
@@ -12,7 +10,6 @@ use serde::de::DeserializeOwned;
 use crate::cluster::Cluster;
 use crate::servers::Servers;
 use crate::sidecar::Sidecar;
-use crate::tunnel::{Pods, Remote};
 use crate::{Error, Result};
 
 /// Maximum pods of a destination that are examined.
@@ -28,7 +25,7 @@ pub(super) struct Observed {
 
 impl Observed {
     pub(super) async fn read(cluster: &Cluster, sidecar: Sidecar) -> Self {
-        let (failures, listeners) = match connect(cluster, &sidecar).await {
+        let (failures, listeners) = match sidecar.connect_to_health_port(cluster).await {
             Ok(port) => tokio::join!(get(&port, &sidecar, failures::PATH), get(&port, &sidecar, listeners::PATH)),
             Err(error) => (Err(error.clone()), Err(error)),
         };
@@ -39,18 +36,12 @@ impl Observed {
 /// `: REASON` if the sidecar says why it is not ready. It may not run, and the user may not reach it.
 pub(super) async fn unready_reason(cluster: &Cluster, sidecar: &Sidecar) -> String {
     let probe = async {
-        match connect(cluster, sidecar).await.ok()?.client.get_bytes("/ready", &[]).await {
+        match sidecar.connect_to_health_port(cluster).await.ok()?.client.get_bytes("/ready", &[]).await {
             Err(ClientError::Status { status: 503, body }) => Some(format!(": {body}")),
             _ => None,
         }
     };
     tokio::time::timeout(TIMEOUT, probe).await.ok().flatten().unwrap_or_default()
-}
-
-async fn connect(cluster: &Cluster, sidecar: &Sidecar) -> Result<Servers> {
-    let pods = Pods::Named(sidecar.pod.name_any());
-    Servers::connect_to(cluster, Remote { namespace: sidecar.namespace().to_owned(), pods, port: HEALTH_PORT }, None)
-        .await
 }
 
 async fn get<T: DeserializeOwned>(port: &Servers, sidecar: &Sidecar, path: &str) -> Result<T> {

@@ -8,6 +8,7 @@
 //! Invariants
 //! - `/drain` accepts only loopback clients, so it cannot be triggered from outside the pod.
 
+mod cpu_wait;
 mod diagnosis;
 pub(crate) mod endpoints;
 mod tap;
@@ -196,7 +197,7 @@ impl Health {
                 self.drain.reached(Phase::Drained).await;
                 Reply { status: StatusCode::OK, body: "drained\n".into() }
             }
-            ("GET", "/metrics") => Reply { status: StatusCode::OK, body: self.metrics.render() },
+            ("GET", "/metrics") => Reply { status: StatusCode::OK, body: self.render_metrics() },
             (_, "/started" | "/ready" | "/drain" | "/metrics") => Reply {
                 status: StatusCode::METHOD_NOT_ALLOWED,
                 body: "method not allowed: use GET, or POST for /drain\n".into(),
@@ -206,6 +207,10 @@ impl Health {
                 body: "not found: try /started, /ready, /drain or /metrics\n".into(),
             },
         }
+    }
+
+    fn render_metrics(&self) -> String {
+        self.metrics.render() + &cpu_wait::render()
     }
 
     fn started(&self) -> Result<(), String> {

@@ -121,6 +121,7 @@ async fn metrics_are_merged_and_graceful_endpoints_respond() {
     let web = start(settings(&server, "web", application.port), config).await;
     let merged = probe(metrics, "/stats").await;
     assert!(merged.contains("lictor_sidecar_connections_open") && merged.ends_with("\norders 7\n"), "{merged}");
+    assert!(merged.contains("\nlictor_sidecar_cpu_wait_seconds_total "), "{merged}");
     for (address, path, status) in [(graceful, "/up", 200), (graceful, "/down", 200), (metrics, "/drain", 404)] {
         assert!(probe(address, path).await.starts_with(&format!("HTTP/1.1 {status} ")), "{path}");
     }

@@ -58,7 +58,7 @@ impl Health {
         let Some(metrics) = self.pod.config.metrics.as_ref().filter(|metrics| metrics.path == path) else {
             return Reply::of(StatusCode::NOT_FOUND);
         };
-        let mut body = self.metrics.render();
+        let mut body = self.render_metrics();
         if let Some((port, path)) = &metrics.application {
             match scrape(&self.pod.application, *port, path).await {
                 Ok(application) => body.push_str(&application),

@@ -282,3 +282,10 @@ groups:
         annotations:
           summary: "{{ $labels.direction }} connections in {{ $labels.namespace }} fail: {{ $labels.outcome }}."
           runbook: docs/how-to/kubernetes/runbook.md#lictormeshconnectionsfailing
+      - alert: LictorSidecarStarved
+        expr: rate(lictor_sidecar_cpu_wait_seconds_total{lictor_datacenter="$datacenter"}[5m]) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The sidecar of {{ $labels.namespace }}/{{ $labels.pod }} waits for a core most of the time."
+          runbook: docs/how-to/kubernetes/runbook.md#lictorsidecarstarved
