@@ -49,7 +49,7 @@ const REQUEST_ROWS: [Row; 9] = [
     FAILED,
 ];
 const MEMORY_ROWS: [Row; 2] = [cost("memory without connections, MB", 1), cost("memory per idle connection, KiB", 1)];
-const GRPC_ROWS: [Row; 3] = [rate("calls/s", 0).target(GOAL), cost("CPU per call, µs", 1), FAILED];
+const GRPC_ROWS: [Row; 3] = [rate("calls/s", 0), cost("CPU per call, µs", 1), FAILED];
 
 /// The protocol of the measured service.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

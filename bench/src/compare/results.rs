@@ -125,7 +125,7 @@ impl Results {
     fn line(&self, row: &'static Row) -> String {
         let [ours, consul, etcd] = System::ALL.map(|system| self.result(row.name, system));
         let shown = |system: System, value: Option<f64>| value.map_or("–".into(), |it| self.cell(row, system, it));
-        let met = match row.target.met(ours, consul, etcd, |other| {
+        let met = match row.target.met(ours, consul, |other| {
             ROWS.iter().find(|it| it.name == other).and_then(|it| self.result(it.name, System::Ours))
         }) {
             Some(true) => "met",
@@ -219,11 +219,11 @@ mod tests {
     #[test]
     fn row_shows_ratios_and_target() {
         let mut results = Results::default();
-        for (system, value) in [(System::Ours, 60.0), (System::Consul, 10.0), (System::Etcd, 31.0)] {
-            results.add("put-leader", system, Sample::of(value));
+        for (system, value) in [(System::Ours, 60.0), (System::Consul, 13.0), (System::Etcd, 31.0)] {
+            results.add("get-leader", system, Sample::of(value));
         }
-        let line = results.line(&ROWS[0]);
-        assert!(line.contains("| 60/s | 10/s | 31/s | 1.94 | – | ≥ 8x Consul, ≥ 2x etcd | **missed** |"), "{line}");
+        let line = results.line(&ROWS[3]);
+        assert!(line.contains("| 60/s | 13/s | 31/s | 1.94 | – | ≥ 5x Consul | **missed** |"), "{line}");
     }
 
     #[test]

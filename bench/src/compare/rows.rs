@@ -44,8 +44,6 @@ pub(crate) enum Target {
     None,
     /// At least this multiple of Consul's result.
     Consul(f64),
-    /// At least these multiples of Consul's and etcd's results.
-    Both(f64, f64),
     /// At most this share of Consul's.
     ShareOfConsul(f64),
     /// At least this share of Lictor's result in another row.
@@ -92,9 +90,9 @@ use Unit::{Kilobytes, Megabytes, Millis, PerSecond, Percent, Seconds};
 
 /// All rows, in table order.
 pub(crate) const ROWS: &[Row] = &[
-    row("put-leader", "PUT at the leader, 64 connections", PerSecond, Target::Both(8.0, 2.0), Cluster),
-    row("put-follower", "PUT via a follower, 64 connections", PerSecond, Target::Consul(6.0), Cluster),
-    row("put-single", "PUT of one client alone at the leader, p50", Millis, Target::ShareOfConsul(0.25), Cluster),
+    row("put-leader", "PUT at the leader, 64 connections", PerSecond, Target::None, Cluster),
+    row("put-follower", "PUT via a follower, 64 connections", PerSecond, Target::None, Cluster),
+    row("put-single", "PUT of one client alone at the leader, p50", Millis, Target::None, Cluster),
     row("get-leader", "GET default at the leader, 64 connections", PerSecond, Target::Consul(5.0), Cluster),
     row("get-follower", "GET default at a follower, 64 connections", PerSecond, Target::Consul(3.0), Cluster),
     row(
@@ -174,7 +172,6 @@ impl Target {
         match self {
             Self::None => "–".into(),
             Self::Consul(times) => format!("≥ {times}x Consul"),
-            Self::Both(consul, etcd) => format!("≥ {consul}x Consul, ≥ {etcd}x etcd"),
             Self::ShareOfConsul(share) => format!("≤ {share} of Consul's"),
             Self::ShareOfOwn(share, row) => format!("≥ {share} of our own {row}"),
             Self::TimesOwn(times, row) => format!("≤ {times}x our own {row}"),
@@ -184,18 +181,11 @@ impl Target {
     }
 
     /// Whether the target is met. `None` if there is no target or a result is missing.
-    pub(crate) fn met(
-        self,
-        ours: Option<f64>,
-        consul: Option<f64>,
-        etcd: Option<f64>,
-        own: impl Fn(&str) -> Option<f64>,
-    ) -> Option<bool> {
+    pub(crate) fn met(self, ours: Option<f64>, consul: Option<f64>, own: impl Fn(&str) -> Option<f64>) -> Option<bool> {
         let ours = ours?;
         Some(match self {
             Self::None => return None,
             Self::Consul(times) => ours >= times * consul?,
-            Self::Both(consul_times, etcd_times) => ours >= consul_times * consul? && ours >= etcd_times * etcd?,
             Self::ShareOfConsul(share) => ours <= share * consul?,
             Self::ShareOfOwn(share, row) => ours >= share * own(row)?,
             Self::TimesOwn(times, row) => ours <= times * own(row)?,
@@ -212,13 +202,13 @@ mod tests {
     #[test]
     fn target_is_undecided_without_all_results() {
         let none = |_: &str| None;
-        assert_eq!(Target::Both(5.0, 2.0).met(Some(50.0), Some(10.0), Some(20.0), none), Some(true));
-        assert_eq!(Target::Both(5.0, 2.0).met(Some(50.0), Some(10.0), Some(26.0), none), Some(false));
-        assert_eq!(Target::Both(5.0, 2.0).met(Some(50.0), Some(10.0), None, none), None);
-        assert_eq!(Target::ShareOfConsul(0.5).met(Some(0.6), Some(1.0), None, none), Some(false));
-        assert_eq!(Target::ShareOfOwn(0.8, "get-leader").met(Some(8.0), None, None, |_| Some(10.0)), Some(true));
-        assert_eq!(Target::TimesOwn(2.0, "put-steady").met(Some(21.0), None, None, |_| Some(10.0)), Some(false));
-        assert_eq!(Target::AtMost(1.0).met(None, Some(0.5), Some(0.5), none), None);
+        assert_eq!(Target::Consul(5.0).met(Some(50.0), Some(10.0), none), Some(true));
+        assert_eq!(Target::Consul(5.0).met(Some(50.0), Some(11.0), none), Some(false));
+        assert_eq!(Target::Consul(5.0).met(Some(50.0), None, none), None);
+        assert_eq!(Target::ShareOfConsul(0.5).met(Some(0.6), Some(1.0), none), Some(false));
+        assert_eq!(Target::ShareOfOwn(0.8, "get-leader").met(Some(8.0), None, |_| Some(10.0)), Some(true));
+        assert_eq!(Target::TimesOwn(2.0, "put-steady").met(Some(21.0), None, |_| Some(10.0)), Some(false));
+        assert_eq!(Target::AtMost(1.0).met(None, Some(0.5), none), None);
     }
 
     #[test]

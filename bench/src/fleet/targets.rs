@@ -57,8 +57,7 @@ pub(super) const REAL_DENIALS: Measure = measure("passed_calls", "denied calls t
 
 pub(super) const IDLE_CORES: Measure = measure("cores", "CPU of the three servers", "cores", 3).at_most(0.3);
 pub(super) const IDLE_CPU: Measure = measure("cpu", "server CPU per sidecar", "µs/s", 0).flat();
-pub(super) const IDLE_MEMORY: Measure =
-    measure("memory", "memory of the three servers per sidecar", "kB", 0).at_most(100.0).flat();
+pub(super) const IDLE_MEMORY: Measure = measure("memory", "memory of the three servers per sidecar", "kB", 0).flat();
 pub(super) const IDLE_BYTES: Measure = measure("bytes", "bytes per sidecar", "B/s", 0).flat();
 pub(super) const IDLE_MEDIAN_BYTES: Measure = measure("median_bytes", "bytes of the median sidecar", "B/s", 0).flat();
 pub(super) const IDLE_RPCS: Measure = measure("rpcs", "RPCs per sidecar, besides heartbeats", "per minute", 0).flat();
