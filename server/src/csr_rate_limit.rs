@@ -6,6 +6,7 @@
 
 mod ingress_hosts;
 mod queue;
+mod signer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,10 +18,10 @@ use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, LeafCertificate, ServiceName, Timestamp};
 
 use crate::datacenter::ServerDatacenter;
-use crate::leader::ca;
 use crate::namespaces::NamespaceRates;
 use crate::operations::{request_text, stored_ca};
 use queue::SigningQueue;
+use signer::SignerCache;
 
 /// The limits on the certificates that one server signs.
 #[derive(Default)]
@@ -28,6 +29,7 @@ pub(crate) struct SignatureLimit {
     namespaces: NamespaceRates,
     fixed: FixedRate,
     queue: SigningQueue,
+    signer: Arc<SignerCache>,
 }
 
 /// Whom a certificate names.
@@ -116,10 +118,12 @@ impl ServerDatacenter {
         let at_once = self.published.look(|store| store.authority()?.settings.as_ref()?.signatures_at_once);
         let (published, seal) = (Arc::clone(&self.published), Arc::clone(&self.seal));
         let (clock, rng) = (Arc::clone(&self.clock), Arc::clone(&self.rng));
+        let signer = Arc::clone(&self.signatures.signer);
+
         let sign = move || {
             // Read only now, because the CA may have been rotated while the request was queued.
             let record = published.look(|store| stored_ca(store).cloned())?;
-            let ca = ca::opened(&record, &seal)?;
+            let ca = signer.of(&record, &seal)?;
             let signed = match subject {
                 Subject::Identity(id, hosts) => ca.sign_leaf_for_hosts(&csr, &id, &hosts, lifetime, clock.now(), &*rng),
                 Subject::MeshGateway(id) => ca.sign_mesh_gateway(&csr, &id, lifetime, clock.now(), &*rng),

@@ -44,8 +44,10 @@ pub(crate) async fn run(readiness: Readiness, prober: Prober, checks: TtlChecks)
         sleep(OPERATOR_DELAY).await;
         set(readiness.containers.len(), None);
     };
-    let evaluate =
-        |all: &Problems| all.iter().flatten().next().cloned().map_or(Ok("the pod's probes pass".into()), Err);
+
+    // These checks are registered as passing, without output. Any other output would cost each a write minutes later.
+    let passing = if is_ready_at_once(&readiness) { "" } else { "the pod's probes pass" };
+    let evaluate = |all: &Problems| all.iter().flatten().next().cloned().map_or(Ok(passing.to_owned()), Err);
     tokio::join!(join_all(probing), waiting, checks.report(problems.subscribe(), evaluate));
 }
 
