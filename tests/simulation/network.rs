@@ -456,8 +456,8 @@ impl AsyncWrite for End {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
             if pipe.deaf {
-                // While the link is cut, the writer cannot learn that the reader is gone.
-                let is_reachable = !pipe.blocked;
+                // The writer learns that the reader is gone after all that it has sent, and not while the link is cut.
+                let is_reachable = !pipe.blocked && self.incoming.lock().queue.iter().all(|(_, sent)| sent.is_empty());
                 return Poll::Ready(if is_reachable { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(bytes.len()) });
             }
             if pipe.bytes >= PIPE_BYTES {

@@ -78,6 +78,17 @@ pub enum ExtendedCommand {
     /// Stores the CA's `Config` as a user has just written it, in JSON, or removes it.
     #[n(14)]
     SetWrittenCaConfig(#[n(0)] Option<String>),
+    /// A leave that may be late, so that another process may have the node's name by now.
+    #[n(15)]
+    Leave {
+        #[n(0)]
+        node: NodeName,
+        #[n(1)]
+        node_id: String,
+        /// The Raft ID of the server that had its heartbeat stream.
+        #[n(2)]
+        server: String,
+    },
 }
 
 impl ExtendedCommand {
@@ -166,7 +177,7 @@ pub struct ServerReport {
     /// The nodes whose streams have ended in a manner that proves nothing.
     #[n(8)]
     pub ended: Vec<NodeName>,
-    /// Those of `closed` that would have said so if they had only changed servers.
+    /// Those of `closed` that have ended with a leave, or without the goodbye that they had announced.
     #[n(9)]
     pub stopped: Option<BTreeSet<NodeName>>,
 }

@@ -134,7 +134,13 @@ fn goodbyes_are_stable() {
     let mut report = lictor_rpc::extension::ServerReport::default();
     report.stopped = Some(["pod".parse().unwrap()].into());
 
-    check("goodbyes", (heartbeats.to_vec(), notices.to_vec(), report));
+    let leave = lictor_rpc::extension::ExtendedCommand::Leave {
+        node: "pod".parse().unwrap(),
+        node_id: "id".into(),
+        server: "server".into(),
+    };
+
+    check("goodbyes", (heartbeats.to_vec(), notices.to_vec(), report, leave));
 }
 
 #[test]

@@ -60,6 +60,10 @@ impl ServerDatacenter {
                 Ok(ExtendedOutcome::Done)
             }
             ExtendedCommand::ReportServer(report) => self.serve_report(report),
+            ExtendedCommand::Leave { node, node_id, server } => {
+                self.members.learn_one(&self.published.load(), &node);
+                self.members.record_late_leave(&node, &node_id, &server).map(|()| ExtendedOutcome::Done)
+            }
             ExtendedCommand::CommonFeatures => {
                 self.require(credential, &[Requirement::read(Resource::Operator, "")])?;
                 Ok(ExtendedOutcome::Features(self.common_features().await))

@@ -95,6 +95,10 @@ impl HeardSidecars {
         }
     }
 
+    pub(crate) fn has(&self, node: &NodeName) -> bool {
+        self.0.lock().open.contains_key(node)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.lock().open.is_empty()
     }

@@ -21,11 +21,11 @@ use lictor_types::address_table::POD_UID_META;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
 use lictor_types::{ApiError, CheckStatus, Index, NodeName, encoding};
 use tokio::sync::{oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::RpcHandler;
+use super::{RpcHandler, leaves};
 use crate::datacenter::heard::Change;
-use crate::leader::{RETRY_INTERVAL, catalog};
+use crate::leader::catalog;
 
 /// Timeout for the first message.
 const OPEN_LIMIT: Duration = Duration::from_secs(10);
@@ -33,8 +33,6 @@ const OPEN_LIMIT: Duration = Duration::from_secs(10);
 const QUEUED_MAX: usize = 64;
 /// A sidecar hangs up after this long without a byte, so its close proves nothing about it after a stall of the server.
 const HANGS_UP_AFTER: Duration = Duration::from_secs(30);
-/// How long a leave is retried. It covers an election among slow servers.
-const LEAVE_LIMIT: Duration = Duration::from_secs(30);
 
 struct HeartbeatStream {
     handler: RpcHandler,
@@ -92,6 +90,10 @@ pub(super) fn serve(handler: RpcHandler, node: NodeName, mut heartbeats: Heartbe
 impl HeartbeatStream {
     /// `None` once the client has closed the stream.
     async fn next(&mut self) -> Option<Notice> {
+        if self.responses == 0 {
+            self.read_queued();
+        }
+
         let mut is_unsolicited = false;
         if self.responses > 0 && self.goodbye.is_none() {
             tokio::select! {
@@ -112,20 +114,29 @@ impl HeartbeatStream {
         Some(Box::pin(self.notice(is_unsolicited)).await)
     }
 
+    /// Looks for a goodbye among the messages that have arrived.
+    fn read_queued(&mut self) {
+        while let Some(Some(queued)) = self.heartbeats.next().now_or_never() {
+            self.goodbye = self.goodbye.or(queued);
+        }
+    }
+
     /// Passes on the sidecar's leave, if it has sent one and that has not begun. The result completes on success.
     fn begin_leave(&mut self) -> Option<oneshot::Receiver<()>> {
         if self.goodbye != Some(Goodbye::Leaving) || std::mem::replace(&mut self.has_begun_leave, true) {
             return None;
         }
 
+        self.handler.datacenter.heard.remove(&self.node, &self.keepalive, Change::Stopped);
+
         let (sender, has_left) = oneshot::channel();
-        let leave = leave(self.handler.clone(), self.node.clone(), encoding::decode(&self.keepalive).ok()?);
+        let leave = leaves::pass_on(self.handler.clone(), self.node.clone(), encoding::decode(&self.keepalive).ok()?);
         let node = self.node.clone();
         self.handler.tasks.spawn(async move {
-            match timeout(LEAVE_LIMIT, leave).await.unwrap_or_else(|_| Err(ApiError::no_leader())) {
+            match leave.await {
                 // The sidecar may have exited.
                 Ok(()) => drop(sender.send(())),
-                Err(error) => tracing::warn!(%node, %error, "failed to pass on a leave; the pod will fail instead"),
+                Err(error) => tracing::warn!(%node, %error, "a pod's leave was not carried out"),
             }
         });
         Some(has_left)
@@ -216,36 +227,15 @@ impl HeartbeatStream {
     }
 }
 
-/// Sends the leave of the member of `keepalive` to the leader, until that accepts it.
-async fn leave(handler: RpcHandler, node: NodeName, (credential, member): Keepalive) -> Result<(), ApiError> {
-    loop {
-        // A StatefulSet gives the name to a new pod.
-        let listed = handler.datacenter.published.look(|store| catalog::member(store, &node));
-        if listed.is_some_and(|listed| !listed.id.eq_ignore_ascii_case(&member.id)) {
-            return Ok(());
-        }
-
-        let request = Request::new(credential.clone(), RequestBody::Operate(Operation::Leave(node.clone())));
-        match handler.handle(PeerIdentity::Client { node: node.to_string() }, request).await {
-            Response::Refused(error) if error.may_retry() => sleep(RETRY_INTERVAL).await,
-            Response::Refused(error) => return Err(error),
-            _ => return Ok(()),
-        }
-    }
-}
-
 impl Drop for HeartbeatStream {
     fn drop(&mut self) {
         // A server that was slow sees the close of the connection before the messages that preceded it.
-        while let Some(Some(queued)) = self.heartbeats.next().now_or_never() {
-            self.goodbye = self.goodbye.or(queued);
-        }
+        self.read_queued();
         self.begin_leave();
 
         let datacenter = &self.handler.datacenter;
         let has_listened = !datacenter.sidecars.is_stopping() && !datacenter.load.was_late_within(HANGS_UP_AFTER);
         let change = match self.goodbye {
-            Some(Goodbye::Leaving) => Change::Stopped,
             None if has_listened && self.says_goodbye => Change::Stopped,
             // A sidecar of 0.4.0 that only tries this server closes the stream after the first response.
             None if has_listened && self.responses > 1 => Change::Closed,

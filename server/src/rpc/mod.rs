@@ -10,6 +10,7 @@
 
 mod extension;
 mod heartbeats;
+mod leaves;
 mod stream;
 
 use std::io;

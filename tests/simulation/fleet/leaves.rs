@@ -48,3 +48,22 @@ fn mass_stop_while_the_servers_are_paused_leaves_no_node_and_makes_no_dial() {
         assert_eq!((fleet.listed_pods(), fleet.total(|budget| budget.handshakes) - dials), (0, 0));
     });
 }
+
+#[test]
+fn pods_that_stop_while_they_try_another_server_leave_no_node() {
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(30, Version::Current).await;
+        for (budget, latency) in fleet.budgets.iter().zip([7, 8, 9]) {
+            budget.state.lock().latency = seconds(latency);
+        }
+        sleep(seconds(22)).await;
+
+        join_all(fleet.pods.iter().map(Pod::stop)).await;
+        for budget in &fleet.budgets {
+            budget.state.lock().latency = seconds(0);
+        }
+
+        sleep(seconds(40)).await;
+        assert_eq!(fleet.listed_pods(), 0);
+    });
+}

@@ -22,6 +22,7 @@ use super::reported::Reported;
 use super::{Forwarder, completion, no_servers};
 use crate::connection::RpcError;
 use crate::datacenter::Datacenter;
+use crate::heartbeats::Goodbye;
 
 /// Interval between keepalives.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -169,7 +170,10 @@ impl KeepaliveTask {
     }
 
     async fn leave(mut self, link: Link, request: LeaveRequest) {
-        self.set_candidate(None);
+        // The candidate's first keepalive may reach the leader after the leave, and only its own server can undo that.
+        if let Some(candidate) = self.candidate.take() {
+            self.forwarder.keepalive_tasks.spawn(candidate.retire(Goodbye::Leaving));
+        }
 
         if link.leave().await {
             self.forwarder.contact.set(Choice::Unmonitored);
@@ -337,7 +341,7 @@ impl KeepaliveTask {
 
     fn retire(&self, link: Option<Link>) {
         if let Some(link) = link {
-            self.forwarder.keepalive_tasks.spawn(link.retire());
+            self.forwarder.keepalive_tasks.spawn(link.retire(Goodbye::Moving));
         }
     }
 

@@ -88,9 +88,9 @@ impl Link {
     }
 
     /// Closes it in a manner that the server does not take for a crash.
-    pub(super) async fn retire(mut self) {
+    pub(super) async fn retire(mut self, goodbye: Goodbye) {
         if self.stream.is_open.load(Ordering::Relaxed) {
-            let _either = timeout(GOODBYE_LIMIT, self.say(Goodbye::Moving)).await;
+            let _either = timeout(GOODBYE_LIMIT, self.say(goodbye)).await;
         }
     }
 

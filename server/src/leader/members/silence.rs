@@ -182,7 +182,7 @@ impl MemberTable {
                     let has_closed = tracked.closed_at > hearing.restarted_at;
                     let has_evidence = has_closed && hearing.pod_report.is_none()
                         || hearing.is_vetoed(name)
-                        || hearing.has_given_up_on(tracked.at);
+                        || is_over && hearing.has_given_up_on(tracked.at);
                     if !has_evidence && listing(name) == Listing::Listed {
                         silent += 1;
                         closed.extend((is_over && has_closed).then(|| name.clone()));

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use lictor_rpc::extension::ServerReport;
 use lictor_state::published::Published;
-use lictor_types::{Member, MemberStatus, NodeName};
+use lictor_types::error::ErrorKind;
+use lictor_types::{ApiError, Member, MemberStatus, NodeName};
 use tokio::time::Instant;
 
 use super::MemberTable;
@@ -30,6 +31,27 @@ pub(super) struct ReportingServer {
 }
 
 impl MemberTable {
+    /// Records the leave that `server` has read from a stream, unless the name has passed to another node ID.
+    ///
+    /// # Errors
+    /// Another server hears the node. That ends at once if it is the same process, and not if it has been restarted.
+    pub(crate) fn record_late_leave(&self, node: &NodeName, id: &str, server: &str) -> Result<(), ApiError> {
+        let mut members = self.members.lock();
+        let Some(tracked) = members.edit(node).filter(|tracked| tracked.member.id.eq_ignore_ascii_case(id)) else {
+            return Ok(());
+        };
+
+        let servers = &self.hearing.lock().servers;
+        if servers.iter().any(|(other, reporting)| other != server && reporting.streams.contains_key(node)) {
+            return Err(ApiError::new(ErrorKind::Unavailable, "another server hears its sidecar"));
+        }
+
+        tracked.member.status = MemberStatus::Left;
+        tracked.at = Instant::now();
+        self.changed.notify_one();
+        Ok(())
+    }
+
     /// Applies a report, whose new streams are those of `opened`. Returns whether it begins or continues a list.
     pub(crate) fn record_server_report(&self, report: &ServerReport, opened: Vec<Member>, state: &Published) -> bool {
         let now = Instant::now();
@@ -73,5 +95,26 @@ impl MemberTable {
         let server = ReportingServer { at: now, has_sidecars, is_busy: report.is_busy, next, streams };
         servers.insert(report.server.clone(), server);
         has_list
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::member;
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn late_leave_spares_a_successor() {
+        let table = MemberTable::default();
+        let pod = member("web-0", "new", "node");
+        table.record_keepalive(pod.clone()).unwrap();
+        let mut report = ServerReport::default();
+        report.server = "b".into();
+        table.record_server_report(&report, vec![pod.clone()], &Published::default());
+
+        let leave = |id, server| (table.record_late_leave(&pod.name, id, server).is_ok(), table.list()[0].status);
+        assert_eq!(leave("old", "a"), (true, MemberStatus::Alive), "another pod of the name");
+        assert_eq!(leave("new", "a"), (false, MemberStatus::Alive), "a restarted container");
+        assert_eq!(leave("new", "b"), (true, MemberStatus::Left));
     }
 }

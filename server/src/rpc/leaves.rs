@@ -1,0 +1,60 @@
+//! Passes a leave from a heartbeat stream to the leader. It may be late, and must not remove the pod's successor.
+
+use std::time::Duration;
+
+use lictor_rpc::connection::Handler;
+use lictor_rpc::extension::{self, ExtendedCommand};
+use lictor_rpc::forward::keepalive_batch::Keepalive;
+use lictor_runtime::PeerIdentity;
+use lictor_types::rpc::{Operation, Request, RequestBody, Response};
+use lictor_types::{ApiError, NodeName};
+use tokio::time::{Instant, sleep};
+
+use super::RpcHandler;
+use crate::leader::{RETRY_INTERVAL, catalog};
+
+/// How long a leave is retried. It covers an election among slow servers.
+const LEAVE_LIMIT: Duration = Duration::from_secs(30);
+
+/// `node` is that of the sidecar's certificate.
+pub(super) async fn pass_on(handler: RpcHandler, node: NodeName, keepalive: Keepalive) -> Result<(), ApiError> {
+    let deadline = Instant::now() + LEAVE_LIMIT;
+
+    loop {
+        // A restarted container has the name and the ID of the one that has left.
+        if handler.datacenter.heard.has(&node) {
+            return Err(ApiError::failed("its sidecar runs again"));
+        }
+
+        match attempt(&handler, &node, &keepalive).await {
+            Err(error) if error.may_retry() && Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+async fn attempt(handler: &RpcHandler, node: &NodeName, (credential, member): &Keepalive) -> Result<(), ApiError> {
+    let datacenter = &handler.datacenter;
+
+    // The relay knows no extended command.
+    if !datacenter.wan_relay.is_active() {
+        let server = datacenter.consensus.id().to_string();
+        let command = ExtendedCommand::Leave { node: node.clone(), node_id: member.id.clone(), server };
+        match datacenter.execute_at_leader(credential, command, Instant::now() + datacenter.settings.hold).await {
+            Err(error) if error == extension::unsupported() => {}
+            result => return result.map(drop),
+        }
+    }
+
+    // A leader of 0.4.0 knows only the name, which a StatefulSet gives to a new pod.
+    let listed = datacenter.published.look(|store| catalog::member(store, node));
+    if listed.is_some_and(|listed| !listed.id.eq_ignore_ascii_case(&member.id)) {
+        return Ok(());
+    }
+
+    let request = Request::new(credential.clone(), RequestBody::Operate(Operation::Leave(node.clone())));
+    match handler.handle(PeerIdentity::Client { node: node.to_string() }, request).await {
+        Response::Refused(error) => Err(error),
+        _ => Ok(()),
+    }
+}
