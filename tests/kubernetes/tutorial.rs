@@ -1,10 +1,12 @@
 //! Runs the commands of the Kubernetes tutorial with bash, and compares their output with the page.
 //!
-//! In a `console` block, a line that starts with `$ ` is a command and the lines below it are its output. The test
+//! [`lictor_tests::manual`] describes how a `console` block shows a command and its output. The test
 //! adds Lictor's image name to `helm install` and the plugin to `PATH`, takes the CRDs of Gateway API from its Go module,
 //! moves files from `/tmp` to its scratch directory, and skips the commands that build and load the images.
 
 use std::{fs, time::Duration};
+
+use lictor_tests::manual::{Step, code_blocks, output_matches, steps};
 
 use crate::{
     Fixture,
@@ -24,17 +26,9 @@ const GATEWAY_API_CRDS: &str =
 const SKIPPED: [&str; 2] = ["cargo ", "kind "];
 /// Commands that contain one of these only read, so they are retried while a change propagates.
 const RETRIED: [&str; 4] = [" get ", " lictor stat", " lictor edges", "curl "];
-/// Matches any text in the expected output.
-const WILDCARD: &str = "...";
 /// Longer than the `--timeout` of the page's `kubectl wait` commands.
 const COMMAND_TIMEOUT: Duration = seconds(130);
 const RETRY_TIMEOUT: Duration = seconds(20);
-
-/// A command and the output that the page shows for it.
-struct Step {
-    command: String,
-    output: String,
-}
 
 pub(crate) fn commands_print_the_documented_output(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
@@ -110,35 +104,4 @@ fn run(harness: &Harness, command: &str, expected: &str) -> Outcome {
 
 pub(crate) fn read(path: &str) -> Outcome<String> {
     fs::read_to_string(repository().join(path)).map_err(|error| format!("failed to read {path}: {error}"))
-}
-
-fn steps(markdown: &str) -> Vec<Step> {
-    let mut steps = Vec::new();
-    for line in code_blocks(markdown, "console").into_iter().flat_map(str::lines) {
-        if let Some(command) = line.strip_prefix("$ ") {
-            steps.push(Step { command: command.to_owned(), output: String::new() });
-        } else if let Some(step) = steps.last_mut() {
-            step.output.push_str(line);
-            step.output.push('\n');
-        }
-    }
-    steps
-}
-
-/// Returns the content of each fenced block in this language.
-pub(crate) fn code_blocks<'a>(markdown: &'a str, language: &str) -> Vec<&'a str> {
-    let blocks = markdown.split("```").skip(1).step_by(2);
-    blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
-}
-
-/// Compares the entire output. Runs of whitespace are equal, because column widths vary.
-fn output_matches(expected: &str, actual: &str) -> bool {
-    let normalize = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let (expected, actual) = (normalize(expected), normalize(actual));
-    let mut literals = expected.split(WILDCARD);
-    let Some(rest) = actual.strip_prefix(literals.next().unwrap_or_default()) else { return false };
-    let mut literals: Vec<&str> = literals.collect();
-    let Some(last) = literals.pop() else { return rest.is_empty() };
-    let rest = literals.into_iter().try_fold(rest, |rest, literal| rest.split_once(literal).map(|(_, after)| after));
-    rest.is_some_and(|rest| rest.ends_with(last))
 }

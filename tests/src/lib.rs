@@ -10,6 +10,7 @@ pub mod dns;
 pub mod envoy;
 pub mod http;
 pub mod linearizability;
+pub mod manual;
 pub mod namespaces;
 pub mod peering;
 pub mod process;

@@ -1,6 +1,7 @@
 //! Installs Debian's Consul in the shape of its chart, and Lictor beside it as the guide does.
 
 use lictor_tests::consul;
+use lictor_tests::manual::code_blocks;
 use serde_json::json;
 
 use crate::{
@@ -8,7 +9,7 @@ use crate::{
     harness::{Harness, Outcome, cache, parse, repository},
     images::{self, LictorImage},
     plugin, seconds,
-    tutorial::{code_blocks, read},
+    tutorial::read,
 };
 
 const PAGE: &str = "docs/how-to/kubernetes/adopt-consul.md";

@@ -2,6 +2,7 @@
 //!
 //! A chart with the labels, the CRDs and the hook of consul-k8s' stands in for it, and the sample for its gateway.
 
+use lictor_tests::manual::code_blocks;
 use serde_json::json;
 
 use super::{GATEWAY_API, gateway, meshed, namespace, route};
@@ -13,7 +14,7 @@ use crate::{
     images::{self, LictorImage},
     manifests::{self, API, SYSTEM, Workload},
     plugin, seconds,
-    tutorial::{code_blocks, read},
+    tutorial::read,
 };
 
 const PAGE: &str = "docs/how-to/kubernetes/replace-consul-k8s.md";

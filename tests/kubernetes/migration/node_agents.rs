@@ -1,5 +1,6 @@
 //! A program registers with the agent at its node's address.
 
+use lictor_tests::manual::code_blocks;
 use serde_json::json;
 
 use super::edit_datacenter;
@@ -38,8 +39,7 @@ pub(crate) fn register_a_service(fixture: &Fixture) -> Outcome {
 /// Applies the ConsulACLToken that the manual shows, and returns its token.
 fn token_of_the_page(harness: &Harness) -> Outcome<String> {
     let page = tutorial::read(PAGE)?;
-    let manifest =
-        tutorial::code_blocks(&page, "yaml").into_iter().find(|block| block.contains("kind: ConsulACLToken"));
+    let manifest = code_blocks(&page, "yaml").into_iter().find(|block| block.contains("kind: ConsulACLToken"));
     let manifest = manifest.ok_or_else(|| format!("{PAGE} shows no ConsulACLToken"))?;
     harness.apply(&manifest.replace("namespace: consul", &format!("namespace: {SYSTEM}")))?;
 
