@@ -184,8 +184,8 @@ impl Cluster {
             cluster.write(json!({"Kind": "service-defaults", "Name": service, "Protocol": protocol})).await;
         }
 
-        for number in 0..2 {
-            let gateway = cluster.start_gateway(links[number]).await;
+        for (number, link) in links.into_iter().enumerate() {
+            let gateway = cluster.start_gateway(link).await;
             cluster.links[number].open(gateway.address).await;
             cluster.gateways.push(gateway);
         }
