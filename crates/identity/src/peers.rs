@@ -244,23 +244,9 @@ impl RpcTrust {
         protocol: Option<&[u8]>,
         now: SystemTime,
     ) -> Result<PeerIdentity, PeerError> {
-        let protocol = String::from_utf8_lossy(protocol.unwrap_or_default()).into_owned();
-        if protocol == ALPN_LOGIN {
-            // Login authenticates only by the credential in its message. A certificate must grant nothing extra.
-            return Ok(PeerIdentity::Anonymous);
-        }
-        if protocol != ALPN_RAFT && protocol != ALPN_RPC && protocol != ALPN_GOSSIP {
-            return Err(PeerError::Protocol(protocol));
-        }
-        let Some(chain) = chain.filter(|chain| !chain.is_empty()) else {
-            return Err(PeerError::NoCertificate { protocol });
-        };
-        let peer = self.identify(chain, unix_time(now))?;
-        let is_any_server = matches!(peer, PeerIdentity::Server | PeerIdentity::ServerElsewhere { .. });
-        if protocol == ALPN_RAFT && peer != PeerIdentity::Server || protocol == ALPN_GOSSIP && !is_any_server {
-            return Err(PeerError::Role { peer: describe(&peer), protocol });
-        }
-        Ok(peer)
+        let chain = chain.filter(|chain| !chain.is_empty());
+
+        authorize_protocol(protocol, || chain.map(|chain| self.identify(chain, unix_time(now))).transpose())
     }
 
     /// Verifies a server that was dialled by `name`: its chain and that name.
@@ -276,6 +262,34 @@ impl RpcTrust {
         let role = without_id(&name).unwrap_or(&name);
         if has_dns_name(end_entity, role)? { Ok(()) } else { Err(PeerError::NotAServer(role.to_owned()).into()) }
     }
+}
+
+/// Decides who a peer is on the ALPN `protocol`. `identify` returns `None` for a peer without a certificate.
+pub(crate) fn authorize_protocol(
+    protocol: Option<&[u8]>,
+    identify: impl FnOnce() -> Result<Option<PeerIdentity>, PeerError>,
+) -> Result<PeerIdentity, PeerError> {
+    let protocol = String::from_utf8_lossy(protocol.unwrap_or_default()).into_owned();
+    if protocol == ALPN_LOGIN {
+        // Login authenticates only by the credential in its message. A certificate must grant nothing extra.
+        return Ok(PeerIdentity::Anonymous);
+    }
+    if protocol != ALPN_RAFT && protocol != ALPN_RPC && protocol != ALPN_GOSSIP {
+        return Err(PeerError::Protocol(protocol));
+    }
+
+    let Some(peer) = identify()? else { return Err(PeerError::NoCertificate { protocol }) };
+
+    let is_allowed = match protocol.as_str() {
+        ALPN_RAFT => peer == PeerIdentity::Server,
+        ALPN_GOSSIP => matches!(peer, PeerIdentity::Server | PeerIdentity::ServerElsewhere { .. }),
+        _ => true,
+    };
+    if !is_allowed {
+        return Err(PeerError::Role { peer: describe(&peer), protocol });
+    }
+
+    Ok(peer)
 }
 
 pub(crate) fn unix_time(now: SystemTime) -> UnixTime {

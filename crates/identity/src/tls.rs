@@ -7,10 +7,10 @@
 pub mod peering;
 
 use std::fmt;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use lictor_runtime::transport::{ALPN_LOGIN, ALPN_RAFT, ALPN_RPC};
-use lictor_runtime::{Bug, Clock};
+use lictor_runtime::{Bug, Clock, PeerIdentity};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
@@ -67,9 +67,25 @@ impl Tls {
     /// # Errors
     /// The provider lacks TLS 1.3, which aws-lc-rs does not.
     pub fn rpc_server(&self, own: &KeyedChain, trust: &Arc<RpcTrust>) -> Result<Arc<ServerConfig>, TlsError> {
+        self.rpc_server_with(own, RpcClientVerifier { trust: Arc::clone(trust), verified: None })
+    }
+
+    /// Like [`Self::rpc_server`], for a single connection, whose verification is then available to the caller.
+    pub(crate) fn rpc_connection(
+        &self,
+        own: &KeyedChain,
+        trust: &Arc<RpcTrust>,
+    ) -> Result<(Arc<ServerConfig>, VerifiedPeer), TlsError> {
+        let verified = VerifiedPeer::default();
+        let verifier = RpcClientVerifier { trust: Arc::clone(trust), verified: Some(Arc::clone(&verified)) };
+
+        Ok((self.rpc_server_with(own, verifier)?, verified))
+    }
+
+    fn rpc_server_with(&self, own: &KeyedChain, verifier: RpcClientVerifier) -> Result<Arc<ServerConfig>, TlsError> {
         let mut config = ServerConfig::builder_with_details(provider(), self.time())
             .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(Arc::new(RpcClientVerifier { trust: Arc::clone(trust) }))
+            .with_client_cert_verifier(Arc::new(verifier))
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(own.certified())));
         config.alpn_protocols =
             [ALPN_RAFT, ALPN_RPC, ALPN_LOGIN, ALPN_GOSSIP].map(|protocol| protocol.as_bytes().to_vec()).into();
@@ -272,10 +288,16 @@ fn joined<'a>(end_entity: &CertificateDer<'a>, intermediates: &[CertificateDer<'
     std::iter::once(end_entity).chain(intermediates).cloned().collect()
 }
 
+/// The identity in a client's certificate, once its chain is verified. It is the client's own only after the complete
+/// handshake, which proves that the client has the key.
+pub(crate) type VerifiedPeer = Arc<OnceLock<PeerIdentity>>;
+
 /// RPC listener: accepts no certificate, or a trusted one.
 #[derive(Debug)]
 struct RpcClientVerifier {
     trust: Arc<RpcTrust>,
+    /// `None` if the configuration serves several connections.
+    verified: Option<VerifiedPeer>,
 }
 
 impl ClientCertVerifier for RpcClientVerifier {
@@ -293,7 +315,11 @@ impl ClientCertVerifier for RpcClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        self.trust.identify(&joined(end_entity, intermediates), now)?;
+        let peer = self.trust.identify(&joined(end_entity, intermediates), now)?;
+        if let Some(verified) = &self.verified {
+            verified.set(peer).map_err(|_| TlsError::General("the client sent a second certificate".into()))?;
+        }
+
         Ok(ClientCertVerified::assertion())
     }
 

@@ -33,7 +33,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
 use crate::gateway_path::{ALPN_GOSSIP, without_id};
 use crate::material::KeyedChain;
-use crate::peers::{PeerError, RpcTrust, valid_until};
+use crate::peers::{PeerError, RpcTrust, authorize_protocol, valid_until};
 use crate::tls::Tls;
 
 /// Default timeout for inbound TLS handshakes.
@@ -377,6 +377,7 @@ async fn handshake(
     let limit = Duration::from_millis(material.accept_limit_millis.load(Ordering::Relaxed));
     let (incoming, outgoing) = stream.into_split();
     let stream = tokio::io::join(incoming.take(HELLO_BYTES), outgoing);
+
     // Take no permit before the ClientHello, so that silent connections cannot delay others.
     let mut hello = timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)).await??;
     hello.io.reader_mut().set_limit(u64::MAX);
@@ -386,6 +387,7 @@ async fn handshake(
     if priority == Priority::Agent && material.is_loading_mesh_roots() {
         return Ok(None);
     }
+
     let mut next_byte = [0];
     let permit = tokio::select! {
         biased;
@@ -393,24 +395,28 @@ async fn handshake(
         permit = queue.admit(priority) => permit,
     };
     let Some(permit) = permit.filter(|_| !has_hung_up(hello.io.reader().get_ref().as_ref())) else { return Ok(None) };
+
     let own = material
         .own
         .load_full()
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "this server has no certificate yet"))?;
-    let config = material.tls.rpc_server(&own, &material.trust).map_err(io::Error::other)?;
+    let (config, verified) = material.tls.rpc_connection(&own, &material.trust).map_err(io::Error::other)?;
+
     // This call computes the key exchange and the signature.
     let shaking = hello.into_stream(config);
     tasks.spawn(permit.rest());
     let stream = timeout(limit, shaking).await??;
+
     let session = stream.get_ref().1;
     let protocol = session.alpn_protocol();
     let (chain, now) = (session.peer_certificates(), material.tls.clock().now());
     let refused = |error: PeerError| io::Error::new(io::ErrorKind::PermissionDenied, error);
-    let peer = material.trust.classify(chain, protocol, now).map_err(refused)?;
+    let peer = authorize_protocol(protocol, || Ok(verified.get().cloned())).map_err(refused)?;
     if is_through_gateway && !matches!(peer, PeerIdentity::ServerElsewhere { .. }) {
         let message = "only the servers of other datacenters may connect through a mesh gateway";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
+
     let valid_for = match (&peer, chain) {
         (PeerIdentity::Server | PeerIdentity::Anonymous, _) | (_, None) => None,
         (_, Some(chain)) => Some(valid_until(chain).map_err(refused)?.duration_since(now).unwrap_or_default()),
