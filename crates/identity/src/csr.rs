@@ -78,8 +78,10 @@ impl SigningRequest {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.subject_alt_names = vec![SanType::URI(id.to_string().try_into()?)];
+
         let key = pki::new_key()?;
         let csr_pem = params.serialize_request(&key)?.pem()?;
+
         Ok(Self { csr_pem, key_pem: pki::key_to_pem(&key) })
     }
 }
@@ -105,6 +107,7 @@ fn read(csr_pem: &str) -> Result<(SpiffeId, SubjectPublicKeyInfo), RequestError>
     if csr_pem.len() > MAX_REQUEST_BYTES {
         return Err(RequestError::TooLong);
     }
+
     let der = CertificateSigningRequestDer::from_pem_slice(csr_pem.as_bytes())
         .map_err(|error| RequestError::Unreadable(error.to_string()))?;
     let (rest, request) =
@@ -112,16 +115,21 @@ fn read(csr_pem: &str) -> Result<(SpiffeId, SubjectPublicKeyInfo), RequestError>
     if !rest.is_empty() {
         return Err(RequestError::Unreadable("bytes follow the request".into()));
     }
+
     let public_key = &request.certification_request_info.subject_pki;
     let curve = public_key.algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok());
-    let known_curve = curve.is_some_and(|curve| curve == OID_EC_P256 || curve == OID_NIST_EC_P384);
-    if public_key.algorithm.algorithm != OID_KEY_TYPE_EC_PUBLIC_KEY || !known_curve {
+    let is_supported_curve = curve.is_some_and(|curve| curve == OID_EC_P256 || curve == OID_NIST_EC_P384);
+    if public_key.algorithm.algorithm != OID_KEY_TYPE_EC_PUBLIC_KEY || !is_supported_curve {
         return Err(RequestError::KeyKind);
     }
+
+    // The self-signature proves that the sender has the private key.
     request.verify_signature().map_err(|_| RequestError::Signature)?;
+
     let uris = uris_of(&request)?;
     let [uri] = uris.as_slice() else { return Err(RequestError::UriCount(uris.len())) };
     let key = SubjectPublicKeyInfo::from_der(public_key.raw).map_err(|_| RequestError::KeyKind)?;
+
     Ok((uri.parse()?, key))
 }
 
@@ -133,11 +141,13 @@ fn uris_of<'a>(request: &'a X509CertificationRequest<'_>) -> Result<Vec<&'a str>
         for extension in &requested.extensions {
             match extension.parsed_extension() {
                 ParsedExtension::SubjectAlternativeName(names) => {
-                    uris.extend(names.general_names.iter().filter_map(|name| match name {
-                        GeneralName::URI(uri) => Some(*uri),
-                        _ => None,
-                    }));
+                    for name in &names.general_names {
+                        if let GeneralName::URI(uri) = name {
+                            uris.push(*uri);
+                        }
+                    }
                 }
+                // Names that this parser cannot read may hold a URI for another parser.
                 _ if extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME => {
                     return Err(RequestError::Unreadable("its subject alternative names are damaged".into()));
                 }
@@ -145,6 +155,7 @@ fn uris_of<'a>(request: &'a X509CertificationRequest<'_>) -> Result<Vec<&'a str>
             }
         }
     }
+
     Ok(uris)
 }
 

@@ -8,15 +8,13 @@
 //! never leave their datacenter.
 //!
 //! Invariants
-//! - Leaves are only [`SpiffeId::Service`] and [`SpiffeId::Client`], never a server or a CA. `peering` has the exceptions.
 //! - An intermediate has path length 0 and only its trust domain's URI SAN, whatever its CSR requested.
-//! - A leaf carries exactly the one URI that was authorised and no address, and may not sign.
-//! - A leaf's DNS names are the caller's, never the CSR's, and none matches the trust domain or a name under it.
-//! - A leaf never outlives the intermediate, nor the intermediate the root.
+//! - An intermediate never outlives the root. `leaf` has the rules for leaves.
 
 mod custom_root;
 mod issued;
 mod issuer_chain;
+mod leaf;
 mod peering;
 
 use std::fmt;
@@ -24,7 +22,6 @@ use std::time::{Duration, SystemTime};
 
 use lictor_runtime::Rng;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm};
-use rustls_pki_types::DnsName;
 use zeroize::Zeroizing;
 
 use crate::ca_error::CaError;
@@ -46,8 +43,6 @@ pub const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(72 * 60 * 60);
 /// Minimum leaf lifetime.
 pub const MIN_LEAF_LIFETIME: Duration = Duration::from_secs(60);
-/// Maximum leaf lifetime.
-const MAX_LEAF_LIFETIME: Duration = Duration::from_secs(8_760 * 60 * 60);
 
 /// Bytes of a serial number: 126 random bits, so two are never the same.
 const SERIAL_BYTES: usize = 16;
@@ -124,13 +119,6 @@ pub struct LeafChain {
     pub valid_before: SystemTime,
     /// The identity in the leaf.
     pub uri: String,
-}
-
-/// The names in a leaf.
-struct LeafNames {
-    common_name: String,
-    uri: String,
-    hosts: Vec<String>,
 }
 
 /// The mesh's trust anchor.
@@ -217,17 +205,20 @@ impl MeshCa {
         let key = csr::verified_key(csr_pem, &ca)?;
         let maker = Maker { shape, trust_domain: &self.trust_domain, datacenter, now, rng };
         let pem = maker.signed_intermediate(self.own_root()?, &key)?;
+
+        // Under an outside issuer, the other datacenter needs our complete chain to reach the trust anchor.
         if self.is_issued() {
             return Ok(format!("{pem}{}", self.intermediate.certificate_pem));
         }
+
         let ours = self.intermediate.certificate_pem.split_once(CERTIFICATE_END);
         let cross_signed = ours.map_or("", |(_, rest)| rest.trim_start());
         Ok(format!("{pem}{cross_signed}"))
     }
 
     /// Rotates the root and the intermediate. Leaf chains include the new root cross-signed by the current one, so
-    /// peers
-    /// that trust either root verify them. There is no cross-signing if another datacenter holds the current key.
+    /// peers that trust either root verify them. There is no cross-signing if another datacenter holds the current
+    /// key.
     ///
     /// # Errors
     /// The key size is unsupported, or key generation or signing failed.
@@ -251,19 +242,18 @@ impl MeshCa {
             name: parts.trust_domain.clone(),
             reason: "it is not a trust domain",
         })?;
+
         let root = match parts.root_key_pem.as_str() {
             "" => Root::Elsewhere(parts.root_certificate_pem.clone()),
             key_pem => Root::Own(Box::new(SigningPair::from_pem("mesh root", &parts.root_certificate_pem, key_pem)?)),
         };
-        Ok(Self {
-            trust_domain,
-            root,
-            intermediate: SigningPair::from_pem(
-                "mesh intermediate",
-                &parts.intermediate_certificate_pem,
-                &parts.intermediate_key_pem,
-            )?,
-        })
+        let intermediate = SigningPair::from_pem(
+            "mesh intermediate",
+            &parts.intermediate_certificate_pem,
+            &parts.intermediate_key_pem,
+        )?;
+
+        Ok(Self { trust_domain, root, intermediate })
     }
 
     /// Everything that must be stored to read it back.
@@ -300,88 +290,6 @@ impl MeshCa {
     /// The intermediate's certificate, followed by the cross-signed root, if any.
     pub fn intermediate_pem(&self) -> &str {
         &self.intermediate.certificate_pem
-    }
-
-    /// Signs the key of a request for exactly the identity that the caller authorised.
-    ///
-    /// # Errors
-    /// The CSR is invalid or requests another identity, this CA does not sign that identity, the lifetime is out of
-    /// range, or the intermediate is not valid at `now`.
-    pub fn sign_leaf(
-        &self,
-        csr_pem: &str,
-        authorised: &SpiffeId,
-        lifetime: Duration,
-        now: SystemTime,
-        rng: &dyn Rng,
-    ) -> Result<LeafChain, SignError> {
-        self.sign_leaf_for_hosts(csr_pem, authorised, &[], lifetime, now, rng)
-    }
-
-    /// Like [`MeshCa::sign_leaf`], with `hosts` as DNS names, for a gateway that terminates TLS for plain clients. A
-    /// host that is no DNS name, or that belongs to the trust domain, is left out.
-    ///
-    /// # Errors
-    /// As [`MeshCa::sign_leaf`].
-    pub fn sign_leaf_for_hosts(
-        &self,
-        csr_pem: &str,
-        authorised: &SpiffeId,
-        hosts: &[String],
-        lifetime: Duration,
-        now: SystemTime,
-        rng: &dyn Rng,
-    ) -> Result<LeafChain, SignError> {
-        let signable = matches!(authorised, SpiffeId::Service { .. } | SpiffeId::Client { .. });
-        if !signable || *authorised.trust_domain() != self.trust_domain {
-            return Err(SignError::NotOurs { trust_domain: self.trust_domain.to_string(), id: authorised.to_string() });
-        }
-        if lifetime < MIN_LEAF_LIFETIME || lifetime > MAX_LEAF_LIFETIME {
-            return Err(SignError::Authority(CaError::InvalidLifetime {
-                seconds: lifetime.as_secs(),
-                least: MIN_LEAF_LIFETIME.as_secs(),
-                most: MAX_LEAF_LIFETIME.as_secs(),
-            }));
-        }
-        let key = csr::verified_key(csr_pem, authorised)?;
-        let hosts = hosts.iter().filter(|host| self.may_name(host)).cloned().collect();
-        let names = LeafNames { common_name: authorised.common_name(), uri: authorised.to_string(), hosts };
-        self.issue(&key, names, lifetime, now, rng)
-    }
-
-    fn issue(
-        &self,
-        key: &impl PublicKeyData,
-        LeafNames { common_name, uri, hosts }: LeafNames,
-        lifetime: Duration,
-        now: SystemTime,
-        rng: &dyn Rng,
-    ) -> Result<LeafChain, SignError> {
-        let issuer = self.intermediate.issuer_at(now)?;
-        let mut params: CertificateParams = pki::end_entity_params(&common_name);
-        params.subject_alt_names = vec![SanType::URI(uri.clone().try_into().map_err(CaError::from)?)];
-        for host in hosts {
-            params.subject_alt_names.push(SanType::DnsName(host.as_str().try_into().map_err(CaError::from)?));
-        }
-        let serial = new_serial(rng);
-        params.serial_number = Some(serial.clone());
-        // An outside issuer may sign beyond its own expiry, which is then the root's.
-        let root_end = self.own_root().map_or(self.intermediate.not_after, |root| root.not_after);
-        let end = self.intermediate.not_after.min(root_end);
-        let (valid_after, valid_before) = pki::set_validity(&mut params, now, lifetime, Some(end));
-        let leaf_pem = params.signed_by(key, issuer).map_err(CaError::from)?.pem();
-        let chain_pem = format!("{}\n{}", leaf_pem.trim_end(), self.intermediate.certificate_pem);
-        Ok(LeafChain { leaf_pem, chain_pem, serial: pki::colon_hex(serial.as_ref()), valid_after, valid_before, uri })
-    }
-
-    /// Whether `host`, which may begin with `*.`, is a DNS name that cannot pass for the SNI of a mesh service.
-    fn may_name(&self, host: &str) -> bool {
-        let (host, domain) = (host.to_ascii_lowercase(), self.trust_domain.to_string().to_ascii_lowercase());
-        let parent = host.strip_prefix("*.");
-        let name = parent.unwrap_or(&host);
-        let covers_domain = parent.is_some() && parent == domain.split_once('.').map(|(_, rest)| rest);
-        let is_in_domain = name == domain || name.ends_with(&format!(".{domain}"));
-        DnsName::try_from(name).is_ok() && !name.ends_with('.') && !covers_domain && !is_in_domain
     }
 }
 
@@ -424,16 +332,15 @@ impl Maker<'_> {
         mut params: CertificateParams,
         before: Option<&SigningPair>,
     ) -> Result<String, CaError> {
-        let mut cross_signed = String::new();
-        if let Some(before) = before
-            && let Ok(issuer) = before.issuer_at(self.now)
-        {
-            params.serial_number = Some(new_serial(self.rng));
-            let end = root.not_after.min(before.not_after);
-            pki::set_validity(&mut params, self.now, self.shape.root_lifetime, Some(end));
-            cross_signed = params.signed_by(root.issuer_at(self.now)?.key(), issuer)?.pem();
-        }
-        Ok(cross_signed)
+        let Some(before) = before else { return Ok(String::new()) };
+        // No peer trusts an expired root, so its signature would help none.
+        let Ok(issuer) = before.issuer_at(self.now) else { return Ok(String::new()) };
+
+        params.serial_number = Some(new_serial(self.rng));
+        let end = root.not_after.min(before.not_after);
+        pki::set_validity(&mut params, self.now, self.shape.root_lifetime, Some(end));
+
+        Ok(params.signed_by(root.issuer_at(self.now)?.key(), issuer)?.pem())
     }
 
     /// Generates an intermediate under `root` and appends the cross-signed certificate `cross_signed`.
@@ -455,10 +362,12 @@ impl Maker<'_> {
         let mut tag = [0; 4];
         self.rng.fill(&mut tag);
         let name = format!("{kind}-{}.consul.ca.{}.consul", pki::hex(&tag), self.trust_domain.short());
+
         let mut params = pki::ca_params(&name, path_length);
         let identity = SpiffeId::Authority { trust_domain: self.trust_domain.clone() }.to_string();
         params.subject_alt_names = vec![SanType::URI(identity.try_into()?)];
         params.serial_number = Some(new_serial(self.rng));
+
         Ok(params)
     }
 }
@@ -485,6 +394,7 @@ fn new_serial(rng: &dyn Rng) -> SerialNumber {
 mod tests {
     use lictor_runtime::SystemRng;
 
+    use super::leaf::MAX_LEAF_LIFETIME;
     use super::*;
     use crate::csr::SigningRequest;
 

@@ -6,7 +6,8 @@ use lictor_runtime::Rng;
 use rcgen::KeyPair;
 use zeroize::Zeroizing;
 
-use super::{LEAF_LIFETIME, LeafChain, LeafNames, MeshCa, SignError};
+use super::leaf::LeafNames;
+use super::{LEAF_LIFETIME, LeafChain, MeshCa, SignError};
 use crate::ca_error::CaError;
 use crate::seal::SealKey;
 use crate::spiffe::{Segment, SpiffeId};
