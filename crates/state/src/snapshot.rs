@@ -399,6 +399,7 @@ pub fn section_name(section: u32) -> Option<&'static str> {
         section::KV_HISTORY => "KVHistory",
         section::LOGINS => "LoginIdentity",
         section::LOGIN_SUBJECTS => "LoginSubject",
+        section::WRITTEN_CA_CONFIG => "ConnectCAWrittenConfig",
         _ => return None,
     })
 }

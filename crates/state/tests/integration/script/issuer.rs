@@ -15,6 +15,15 @@ pub(super) fn write() -> (Vec<ByteVec>, Store) {
     issuer.request = Some(request);
     issuer.error = "denied".into();
     let change = ExtendedChange::Issuer(IssuerChange::new(Index(0), Some(issuer)).into());
+    applied(change)
+}
+
+/// The log and state with a CA configuration as its client wrote it.
+pub(super) fn write_ca_config() -> (Vec<ByteVec>, Store) {
+    applied(ExtendedChange::WrittenCaConfig(Some(r#"{"LeafCertTTL":"72h0m0s"}"#.into())))
+}
+
+fn applied(change: ExtendedChange) -> (Vec<ByteVec>, Store) {
     let envelope = ExtendedEnvelope::new(change, Timestamp(1), Timestamp(1));
     let mut store = Store::new();
     assert_eq!(store.apply_extended(&envelope).outcome.effect, Effect::Applied);

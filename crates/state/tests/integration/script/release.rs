@@ -24,7 +24,7 @@ type Written = (Vec<ByteVec>, Store);
 type Folder = (&'static str, fn() -> Written);
 
 /// All golden folders.
-const FOLDERS: [Folder; 7] = [
+const FOLDERS: [Folder; 8] = [
     ("release-0.1.0", write),
     ("release-0.1.0-access", write_access),
     ("service-release", write_service_release),
@@ -32,6 +32,7 @@ const FOLDERS: [Folder; 7] = [
     ("issuer", super::issuer::write),
     ("history", super::history::write),
     ("history-details", super::history::write_details),
+    ("written-ca-config", super::issuer::write_ca_config),
 ];
 
 /// An upper bound on command and section numbers.
