@@ -11,6 +11,7 @@ mod audience;
 mod grant;
 mod login_token;
 pub(crate) mod reserved_keys;
+mod version;
 mod viewer;
 
 use std::sync::Arc;
@@ -33,6 +34,8 @@ use grant::Grant;
 pub use login_token::RESTRICTED_LOGIN;
 #[doc(hidden)]
 pub use reserved_keys::Rewrite;
+#[doc(hidden)]
+pub use version::AclVersion;
 
 #[doc(hidden)]
 pub use crate::compat::access::*;

@@ -59,6 +59,11 @@ impl<T> Default for AclTable<T> {
 }
 
 impl<T: Listed> AclTable<T> {
+    /// A copy of the rows that shares their memory.
+    pub(crate) fn shared_rows(&self) -> OrdMap<Key, Arc<T>> {
+        self.rows.clone()
+    }
+
     pub(crate) fn get(&self, id: &str) -> Option<&Arc<T>> {
         self.rows.get(id)
     }

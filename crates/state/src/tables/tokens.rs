@@ -53,6 +53,11 @@ impl Tokens {
         self.rows.values().map(|token| &**token)
     }
 
+    /// A copy of the rows that shares their memory.
+    pub(crate) fn shared_rows(&self) -> OrdMap<Key, Arc<Token>> {
+        self.rows.clone()
+    }
+
     pub(crate) fn join_tokens(&self) -> impl ExactSizeIterator<Item = &JoinToken> {
         self.join_tokens.values().map(|token| &**token)
     }

@@ -1,6 +1,7 @@
 //! The interpreter for golden scripts.
 
 mod acl;
+mod acl_version;
 mod config;
 mod history;
 mod issuer;
