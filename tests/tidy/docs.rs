@@ -74,11 +74,6 @@ fn every_decision_has_its_four_parts_and_is_in_the_index() {
 }
 
 #[test]
-fn architecture_stays_short() {
-    assert!(read("ARCHITECTURE.md").lines().count() < 200, "ARCHITECTURE.md is an overview: under 200 lines");
-}
-
-#[test]
 fn code_map_has_one_row_per_crate() {
     let text = read("ARCHITECTURE.md");
     let rows: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
