@@ -42,3 +42,10 @@ jobs:
           key: build-${{ hashFiles('rust-toolchain.toml', 'Cargo.toml', 'Cargo.lock') }}
 
       - run: .ci/run
+
+      # The level `site` has built it.
+      - uses: actions/upload-artifact@v7
+        with:
+          name: manual
+          path: ${{ env.CARGO_TARGET_DIR }}/site/html
+          if-no-files-found: error

@@ -13,6 +13,7 @@ use crate::workspace::Workspace;
 const ACTIONLINT_VERSION: &str = "1.7.12";
 const CARGO_DENY_VERSION: &str = "0.19.0";
 const HELM_VERSION: &str = "4.2.0";
+const MDBOOK_VERSION: &str = "0.5.2";
 const OTEL_TUI_VERSION: &str = "0.7.1";
 const SHELLCHECK_VERSION: &str = "0.11.0";
 
@@ -54,21 +55,33 @@ pub(crate) fn go(workspace: &Workspace) -> Result<PathBuf> {
     Ok(output.lines().last().context("`kube golang` printed no path")?.into())
 }
 
-/// Returns the path of cargo-deny: conda-forge's build if possible, else one compiled from source.
+/// Returns the path of cargo-deny.
 pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf> {
-    let prefix = workspace.cache.join(format!("tools/cargo-deny-{CARGO_DENY_VERSION}-source"));
-    let compiled = prefix.join("bin/cargo-deny");
+    rust_tool(workspace, "cargo-deny", CARGO_DENY_VERSION)
+}
+
+/// Returns the path of mdBook.
+pub(crate) fn mdbook(workspace: &Workspace) -> Result<PathBuf> {
+    rust_tool(workspace, "mdbook", MDBOOK_VERSION)
+}
+
+/// Returns the path of a tool from crates.io: conda-forge's build if possible, else one compiled from source.
+fn rust_tool(workspace: &Workspace, name: &str, version: &str) -> Result<PathBuf> {
+    let prefix = workspace.cache.join(format!("tools/{name}-{version}-source"));
+    let compiled = prefix.join("bin").join(name);
     if compiled.exists() {
         return Ok(compiled);
     }
-    if let Some(path) = conda_forge(workspace, "cargo-deny", CARGO_DENY_VERSION, "cargo-deny") {
+
+    if let Some(path) = conda_forge(workspace, name, version, name) {
         return Ok(path);
     }
+
     let mut install = workspace.cargo();
     install.env("CARGO_TARGET_DIR", workspace.cache.join("tools-target")).current_dir(&workspace.cache);
     // An optimised build would take longer than all its runs together.
     install.env("CARGO_PROFILE_DEV_DEBUG", "0").args(["install", "--locked", "--profile", "dev"]);
-    run(install.args(["cargo-deny", "--version", CARGO_DENY_VERSION, "--root"]).arg(prefix))?;
+    run(install.args([name, "--version", version, "--root"]).arg(prefix))?;
     Ok(compiled)
 }
 

@@ -13,7 +13,7 @@ use crate::libtest::Tally;
 use crate::resume::Passes;
 use crate::system::Release;
 use crate::workspace::Workspace;
-use crate::{lint, process, quick, scripts, system, targets, unit};
+use crate::{lint, process, quick, scripts, site, system, targets, unit};
 
 /// The levels of `cargo xtask check`.
 pub(crate) const CHECK: [&str; 3] = ["lint", "unit", "tidy"];
@@ -29,6 +29,7 @@ pub(crate) const LEVELS: &[Level] = &[
         "linters and type checkers for workflows, TypeScript, Go, Python and shell",
         scripts::lint,
     ),
+    Level::new(First, "site", "builds the manual with mdBook, and checks its links and anchors", site::test),
     Level::new(First, "dependencies", "cargo-deny: bans, licenses and sources", lint::dependencies),
     Level::new(First, "advisories", "cargo-deny: security advisories", lint::advisories).full_only(),
     Level::new(First, "build", "the optimised binaries and system tests, in one cargo invocation", unit::build),

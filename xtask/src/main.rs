@@ -22,6 +22,7 @@ mod report;
 mod resume;
 mod schedule;
 mod scripts;
+mod site;
 mod system;
 mod targets;
 mod unit;
@@ -58,6 +59,8 @@ enum Command {
     },
     /// Lists the test levels and the Kubernetes suites.
     Levels,
+    /// Builds the manual as a searchable site, and checks its links.
+    Docs,
     /// Writes the image, the chart, the install manifest and the binary tarball to `dist/`.
     Package(PackageOptions),
     /// Runs every benchmark on the binary of `package`, and writes the results into the docs. Needs Linux and root.
@@ -97,6 +100,10 @@ fn run(command: Command) -> Result<bool> {
                     println!("  {:14} {}{}", suite.name, suite.about, suffix(suite.is_full_only));
                 }
             }
+            Ok(true)
+        }
+        Command::Docs => {
+            println!("{}", site::build(&Workspace::locate()?)?);
             Ok(true)
         }
         Command::Package(options) => {
