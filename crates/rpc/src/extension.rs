@@ -180,6 +180,10 @@ pub struct ServerReport {
     /// Those of `closed` that have ended with a leave, or without the goodbye that they had announced.
     #[n(9)]
     pub stopped: Option<BTreeSet<NodeName>>,
+    /// Whether it extends the interval of heartbeats, so that those of `silent` were heard that much earlier.
+    #[n(10)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    pub has_long_interval: bool,
 }
 
 /// What the leader knows from the reports of all servers.

@@ -9,6 +9,8 @@
 //!    Heartbeat { goodbye }    ──>     a leave, if it says so         ──>
 //! ```
 
+use std::time::Duration;
+
 use futures_util::stream::BoxStream;
 use lictor_types::event::EventBatch;
 use lictor_types::rpc::Report;
@@ -19,6 +21,9 @@ use crate::forward::keepalive_batch::Keepalive;
 
 /// Path of the gRPC method. Servers of 0.3.0 and older respond with `Unimplemented`.
 pub(crate) const METHOD: &str = "/lictor.Rpc/Heartbeats";
+
+/// What a server may add to the interval between two heartbeats.
+pub const INTERVAL_EXTENSION: Duration = Duration::from_secs(5);
 
 /// A sidecar's messages. They end when it closes the stream, or the connection breaks.
 pub type Heartbeats = BoxStream<'static, Heartbeat>;
@@ -41,6 +46,10 @@ pub struct Heartbeat {
     /// Only the last message has it. A server of 0.4.0 takes that for a heartbeat.
     #[n(2)]
     pub goodbye: Option<Goodbye>,
+    /// Whether it follows [`Notice::has_long_interval`]. Only the first message has it.
+    #[n(3)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    pub takes_long_interval: bool,
 }
 
 /// Why a sidecar ends its stream.
@@ -97,6 +106,10 @@ pub struct Notice {
     #[n(9)]
     #[cbor(default, skip_if = "std::ops::Not::not")]
     pub has_left: bool,
+    /// Whether the next heartbeat is due [`INTERVAL_EXTENSION`] later than usual. It holds for that heartbeat alone.
+    #[n(10)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    pub has_long_interval: bool,
 }
 
 /// Changes whenever a node, its services or its checks do. It is the same on every server.

@@ -118,6 +118,18 @@ fn heartbeat_messages_are_stable() {
 }
 
 #[test]
+fn long_interval_is_stable() {
+    let mut heartbeat = Heartbeat::default();
+    heartbeat.takes_long_interval = true;
+    let mut notice = Notice::default();
+    notice.has_long_interval = true;
+    let mut report = lictor_rpc::extension::ServerReport::default();
+    report.has_long_interval = true;
+
+    check("long-interval", (heartbeat, notice, report));
+}
+
+#[test]
 fn goodbyes_are_stable() {
     let heartbeats = [None, Some(Goodbye::Moving), Some(Goodbye::Leaving)].map(|goodbye| {
         let mut heartbeat = Heartbeat::default();

@@ -66,6 +66,8 @@ pub(super) struct Link {
 struct StreamState {
     is_open: AtomicBool,
     takes_leave: AtomicBool,
+    /// Whether the response to the last heartbeat has postponed the next one.
+    has_long_interval: AtomicBool,
     goodbye: watch::Sender<Option<Goodbye>>,
 }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use lictor_types::encoding;
 use parking_lot::Mutex;
 use tokio::sync::{RwLockReadGuard, mpsc};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::{Acknowledgement, Event, Heartbeats, KEEPALIVE_INTERVAL, KEEPALIVE_LIMIT, Keepalive, Versions, is_pod};
 use crate::connection::{RpcConnection, RpcError};
-use crate::heartbeats::{Heartbeat, METHOD, Notice};
+use crate::heartbeats::{Heartbeat, INTERVAL_EXTENSION, METHOD, Notice};
 
 /// A stream that the server closes sooner is not opened again.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
@@ -41,6 +41,7 @@ impl Heartbeats {
             };
             self.stream.is_open.store(false, Ordering::Relaxed);
             self.stream.takes_leave.store(false, Ordering::Relaxed);
+            self.stream.has_long_interval.store(false, Ordering::Relaxed);
 
             match end? {
                 _ if self.stream.goodbye.borrow().is_some() => return Err(connection.closed_stream()),
@@ -55,7 +56,13 @@ impl Heartbeats {
     async fn send<'a>(&'a self, sender: mpsc::Sender<Vec<u8>>, in_flight: &InFlight<'a>) -> Infallible {
         let mut goodbye = self.stream.goodbye.subscribe();
 
-        while timeout(KEEPALIVE_INTERVAL, goodbye.wait_for(Option::is_some)).await.is_err() {
+        loop {
+            tokio::select! {
+                biased;
+                _goodbye = goodbye.wait_for(Option::is_some) => break,
+                () = self.await_interval() => {}
+            }
+
             self.forwarder.pool.retain(&self.address);
             self.begin_heartbeat(in_flight).await;
             // A full queue already holds a heartbeat, and the responses show why one is closed.
@@ -66,6 +73,15 @@ impl Heartbeats {
         // `receive` notices a closed stream.
         let _ = sender.send(encoding::encode(&last)).await;
         std::future::pending().await
+    }
+
+    /// Only a response extends the interval, so a server that stops responding is noticed at the usual rate.
+    async fn await_interval(&self) {
+        sleep(KEEPALIVE_INTERVAL).await;
+
+        if self.stream.has_long_interval.swap(false, Ordering::Relaxed) {
+            sleep(INTERVAL_EXTENSION).await;
+        }
     }
 
     async fn begin_heartbeat<'a>(&'a self, in_flight: &InFlight<'a>) {
@@ -91,10 +107,12 @@ impl Heartbeats {
         in_flight: &InFlight<'_>,
     ) -> Result<End, RpcError> {
         let keepalive = Some(Box::new(Keepalive::clone(&self.keepalive)));
-        let first = encoding::encode(&Heartbeat { keepalive, says_goodbye: true, goodbye: None });
+        let first = Heartbeat { keepalive, says_goodbye: true, goodbye: None, takes_long_interval: true };
+        let first = encoding::encode(&first);
         let Some(mut notices) = Box::pin(connection.open_call::<Notice>(METHOD, first, queue)).await? else {
             return Ok(End::Unsupported);
         };
+
         let mut node = None;
         let mut events = None;
         let mut default_intention_allow = None;
@@ -116,6 +134,8 @@ impl Heartbeats {
                 Event::Changed(Box::new(versions))
             } else {
                 let sent_at = in_flight.lock().take().map_or_else(Instant::now, |(sent_at, _)| sent_at);
+                self.stream.has_long_interval.store(notice.has_long_interval, Ordering::Relaxed);
+
                 let move_to = notice.move_to;
                 let acknowledgement =
                     |servers| Acknowledgement { servers, move_to, default_intention_allow, is_relayed, versions };
