@@ -25,6 +25,7 @@ mod servers;
 mod stream;
 mod traffic;
 mod watches;
+mod writes;
 
 #[cfg(test)]
 mod tests;
@@ -37,11 +38,10 @@ use lictor_runtime::metrics::{Counter, Metrics};
 use lictor_runtime::transport::{Boxed, SharedTransport};
 use lictor_runtime::{Rng, Tasks};
 use lictor_types::error::ErrorKind;
-use lictor_types::rpc::{Operation, ReadRequest, RelayedWrite, Report, RequestBody, Response, WriteRequest};
+use lictor_types::rpc::{Operation, ReadRequest, Report, RequestBody, Response};
 use lictor_types::{ApiError, Command, Consistency, Credential, Index, Outcome, Query, QueryOptions, Read};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::connection::{CONCURRENT_CALLS_MAX, RpcError};
 use crate::datacenter::{Datacenter, SharedDatacenter};
@@ -119,7 +119,7 @@ pub struct Forwarder {
     rate: TokenBucket,
     blocking_queries: BlockingLimit,
     /// Batches eligible writes, once enabled.
-    relay: OnceLock<WriteBatcher>,
+    batcher: OnceLock<WriteBatcher>,
     /// The datacenter through which the server relayed the last batch. Batches run outside their writers' tasks.
     batch_relayed_via: Mutex<Option<Arc<str>>>,
     /// The subscriptions on the update stream, once it is enabled.
@@ -139,7 +139,7 @@ impl Forwarder {
         let tasks = tasks.child();
         let metrics = Arc::new(Metrics::default());
         Arc::new(Self {
-            relay: OnceLock::new(),
+            batcher: OnceLock::new(),
             batch_relayed_via: Mutex::default(),
             subscriptions: OnceLock::new(),
             calls: metrics.counter("client.rpc", &[]),
@@ -177,26 +177,14 @@ impl Forwarder {
     /// Enables write batching. Writes to remote datacenters are never batched, because their servers accept only single
     /// writes.
     pub fn write_together(self: &Arc<Self>) {
-        let (relay, writes) = WriteBatcher::new();
-        if self.relay.set(relay).is_ok() {
-            let forwarder = Arc::clone(self);
-            self.tasks.spawn(async move {
-                // Each write carries its own credential.
-                let anonymous = Credential::anonymous();
-                let pass_on = |writes: RequestBody, _| {
-                    let forwarder = &forwarder;
-                    let anonymous = &anonymous;
-                    async move {
-                        let sent =
-                            forwarder.call_with_retries(&forwarder.own, anonymous, Duration::ZERO, |_| writes.clone());
-                        let (response, via) = crate::relay::observe(sent).await;
-                        *forwarder.batch_relayed_via.lock() = via;
-                        response
-                    }
-                };
-                write_batcher::run(writes, pass_on).await;
-            });
+        let (batcher, queue) = WriteBatcher::new();
+        if self.batcher.set(batcher).is_err() {
+            return;
         }
+
+        let forwarder = Arc::clone(self);
+        self.tasks
+            .spawn(async move { write_batcher::run(queue, |batch, _deadline| forwarder.send_batch(batch)).await });
     }
 
     /// Begins at the server of the login, on its connection. Call it before any request.
@@ -266,9 +254,14 @@ impl Forwarder {
     /// Updates the servers from gossip. With `rebalance`, also picks a new preferred server.
     pub fn found(&self, servers: &[FoundServer], rebalance: bool) {
         let mut known = self.servers.lock();
-        let before = known.first();
+        let previous = known.first();
         known.found(servers, rebalance, &*self.rng);
-        known.first().filter(|first| Some(first) != before.as_ref()).inspect(|first| self.contact.advise(first));
+
+        if let Some(preferred) = known.first()
+            && Some(&preferred) != previous.as_ref()
+        {
+            self.contact.advise(&preferred);
+        }
     }
 
     fn jitter(&self, around: Duration) -> Duration {
@@ -290,65 +283,6 @@ impl Forwarder {
         tokio::time::timeout(limit, is_reachable.wait_for(|is_reachable| *is_reachable)).await.is_ok()
     }
 
-    async fn write_to(
-        &self,
-        datacenter: &DatacenterRoute,
-        credential: &Credential,
-        command: Command,
-    ) -> Result<Outcome, ApiError> {
-        let request_id = self.request_ids.next(&*self.rng);
-        let removes = matches!(command, Command::Deregister(_) | Command::Transaction(_));
-        // A batch counts as a user's request. A sidecar's own writes are too few to need one.
-        let is_sidecars_own = contact::is_in_background() && self.subscriptions.get().is_some();
-        let together = datacenter.name.is_none() && is_decided_here(&command) && !is_sidecars_own;
-        let write = WriteRequest { request_id, command };
-        let outcome = match self.relay.get().filter(|_| together) {
-            Some(relay) => self.write_with_others(relay, credential, write).await?,
-            None => self.write_alone(datacenter, credential, write).await?,
-        };
-        datacenter.acknowledged.fetch_max(outcome.index.0, Ordering::AcqRel);
-        if removes {
-            datacenter.removed.fetch_max(outcome.index.0, Ordering::AcqRel);
-        }
-        Ok(outcome)
-    }
-
-    async fn write_alone(
-        &self,
-        datacenter: &DatacenterRoute,
-        credential: &Credential,
-        write: WriteRequest,
-    ) -> Result<Outcome, ApiError> {
-        let body = |_| RequestBody::Write(Box::new(write.clone()));
-        match self.call_with_retries(datacenter, credential, Duration::ZERO, body).await? {
-            Response::Written(outcome) => Ok(outcome),
-            other => Err(prefixed(other.unexpected())),
-        }
-    }
-
-    async fn write_with_others(
-        &self,
-        relay: &WriteBatcher,
-        credential: &Credential,
-        write: WriteRequest,
-    ) -> Result<Outcome, ApiError> {
-        let begun = Instant::now();
-        let deadline = begun + self.hold + *self.call_timeout.lock();
-        let write = RelayedWrite { credential: credential.clone(), write };
-        match relay.write(&write, write_batcher::PLACES, deadline).await {
-            // The server rejected only this write of the batch; another server may accept it.
-            Err(error) if error.may_retry() && begun.elapsed() < self.hold.min(UNCERTAIN_RETRY_WINDOW) => {
-                self.write_alone(&self.own, credential, write.write).await
-            }
-            written => {
-                if let Some(via) = self.batch_relayed_via.lock().clone() {
-                    crate::relay::mark(via);
-                }
-                written.map_err(prefixed)
-            }
-        }
-    }
-
     async fn read_of(
         &self,
         datacenter: &DatacenterRoute,
@@ -358,11 +292,14 @@ impl Forwarder {
     ) -> Result<Read, ApiError> {
         let wait = freshness.block.map(|block| block.wait()).unwrap_or_default();
         let _permit = if wait.is_zero() { None } else { Some(self.blocking_queries.park()?) };
-        let seen = Index(datacenter.acknowledged.load(Ordering::Acquire));
-        let at_least = (freshness.consistency == Consistency::Stale && seen.0 > 0).then_some(seen);
+
+        // A stale read must still include this agent's own writes.
+        let last_write = Index(datacenter.acknowledged.load(Ordering::Acquire));
+        let at_least = (freshness.consistency == Consistency::Stale && last_write.0 > 0).then_some(last_write);
         let body = |elapsed: Duration, at_least| {
             RequestBody::Read(ReadRequest { query: query.clone(), freshness, at_least }).after(elapsed)
         };
+
         let result = match self.call_with_retries(datacenter, credential, wait, |elapsed| body(elapsed, at_least)).await
         {
             // No server can reach the minimum index because none has a leader. An older stale result is better than an
@@ -372,6 +309,7 @@ impl Forwarder {
             }
             result => result?,
         };
+
         match result {
             Response::Read(read) => Ok(read),
             other => Err(prefixed(other.unexpected())),
@@ -389,10 +327,12 @@ impl Forwarder {
         {
             return Ok(Report::Events(batch));
         }
+
         let wait = operation.wait();
         if needs_live_server(&operation) && !self.is_reachable_within(wait).await {
             return Err(ApiError::no_leader());
         }
+
         match self.call_with_retries(datacenter, credential, wait, |_| RequestBody::Operate(operation.clone())).await? {
             Response::Report(report) => Ok(report),
             other => Err(prefixed(other.unexpected())),
@@ -456,12 +396,6 @@ impl Datacenter for Forwarder {
             }
         })
     }
-}
-
-/// Whether any datacenter's leader can apply the command locally. Other commands may wait for the primary datacenter
-/// and would delay their entire batch, which gets a single response.
-fn is_decided_here(command: &Command) -> bool {
-    matches!(command, Command::Kv(_) | Command::Register(_) | Command::Deregister(_))
 }
 
 /// Whether the operation goes only to a server that acknowledges keepalives, without failover. Every agent runs it

@@ -54,19 +54,22 @@ impl WriteBatcher {
     /// The write was rejected, the queue is full, or the outcome is unknown at the deadline.
     pub async fn write(&self, write: &RelayedWrite, limit: usize, deadline: Instant) -> Result<Outcome, ApiError> {
         let full = || {
-            let why = format!("write queue is full ({limit} writes waiting to be forwarded); try again");
-            Err(ApiError::new(ErrorKind::Unavailable, why))
+            let message = format!("write queue is full ({limit} writes waiting to be forwarded); try again");
+            ApiError::new(ErrorKind::Unavailable, message)
         };
         if PLACES - self.0.capacity() >= limit {
-            return full();
+            return Err(full());
         }
+
         let (reply, receiver) = oneshot::channel();
         let write = ByteVec::from(crate::origin::encode(write));
         match self.0.try_send(Waiting { write, deadline, reply }) {
             Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(_)) => return full(),
+            Err(mpsc::error::TrySendError::Full(_)) => return Err(full()),
             Err(mpsc::error::TrySendError::Closed(_)) => return Err(ApiError::no_leader()),
         }
+
+        // From here on the write may have been sent, so no error can say that it was not applied.
         match timeout_at(deadline, receiver).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => Err(uncertain("this agent is stopping")),
@@ -81,22 +84,35 @@ where
     F: Future<Output = Result<Response, ApiError>>,
 {
     let size = |waiting: &Waiting| waiting.write.len();
+
     send_in_batches(queue, LIMITS, size, |batch| {
         let now = Instant::now();
-        let (batch, late): (Vec<_>, Vec<_>) = batch.into_iter().partition(|waiting| waiting.deadline > now);
-        complete(late.into_iter().map(|it| it.reply).collect(), Err(uncertain(TOO_LATE)));
-        let deadline = batch.iter().map(|waiting| waiting.deadline).max();
-        let (writes, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(|it| (it.write, it.reply)).unzip();
-        let result = deadline.map(|deadline| call(RequestBody::Relay(writes), deadline));
+        let mut writes = Vec::with_capacity(batch.len());
+        let mut replies = Vec::with_capacity(batch.len());
+        let mut latest_deadline = None;
+        for waiting in batch {
+            if waiting.deadline <= now {
+                // The caller may be gone.
+                let _ = waiting.reply.send(Err(uncertain(TOO_LATE)));
+                continue;
+            }
+            latest_deadline = latest_deadline.max(Some(waiting.deadline));
+            writes.push(waiting.write);
+            replies.push(waiting.reply);
+        }
+
+        // Without a deadline, every write of the batch has expired.
+        let response = latest_deadline.map(|deadline| call(RequestBody::Relay(writes), deadline));
         async move {
-            if let Some(result) = result {
-                complete(replies, result.await);
+            if let Some(response) = response {
+                complete(replies, response.await);
             }
         }
     })
     .await;
 }
 
+/// Gives each caller its own outcome, or all of them the batch's error.
 fn complete(replies: Vec<oneshot::Sender<Result<Outcome, ApiError>>>, result: Result<Response, ApiError>) {
     let error = match result {
         Ok(Response::Relayed(outcomes)) if outcomes.len() == replies.len() => {
@@ -109,13 +125,14 @@ fn complete(replies: Vec<oneshot::Sender<Result<Outcome, ApiError>>>, result: Re
         Ok(other) => other.unexpected(),
         Err(error) => error,
     };
+
     for reply in replies {
         let _ = reply.send(Err(error.clone()));
     }
 }
 
-fn uncertain(why: &str) -> ApiError {
-    ApiError::new(ErrorKind::Uncertain, why)
+fn uncertain(message: &str) -> ApiError {
+    ApiError::new(ErrorKind::Uncertain, message)
 }
 
 #[cfg(test)]

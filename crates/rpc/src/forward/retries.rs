@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lictor_types::archive::TransferId;
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Operation, Request, RequestBody, Response};
 use lictor_types::{ApiError, Credential};
@@ -9,7 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::contact::is_in_background;
 use super::remote_dc::DatacenterRoute;
-use super::watches::FullServers;
+use super::watches::{Call, FullServers};
 use super::{Forwarder, UNCERTAIN_RETRY_WINDOW, needs_live_server, no_servers, prefixed, retry_spread};
 use crate::connection::RpcError;
 use crate::limits::token_bucket::{Exceeded, TokenBucket};
@@ -28,10 +29,211 @@ pub(super) fn budget() -> TokenBucket {
     budget
 }
 
+/// What one call remembers across its attempts.
+struct Retries<'a> {
+    forwarder: &'a Forwarder,
+    start: Instant,
+    /// How long the request may block at the server.
+    wait: Duration,
+    /// When the hold timeout expires. For a blocking query it starts at the first failure.
+    deadline: Option<Instant>,
+    /// Whether the call follows the server that the keepalive task has chosen.
+    is_background: bool,
+    /// The failed attempts of a call that picks its own servers.
+    failures: usize,
+    /// The last error that left the outcome unknown.
+    uncertain: Option<ApiError>,
+    full_servers: FullServers,
+    /// A read that is still open at the server that the agent has left.
+    previous_read: Option<Call<'a>>,
+}
+
+/// Where one attempt goes, and what its request allows.
+struct Attempt {
+    address: String,
+    timeout: Duration,
+    /// Whether only the keepalive task may move the call to another server.
+    is_pinned: bool,
+    is_retryable: bool,
+    /// The snapshot that it opens, whose later parts only this server has.
+    snapshot: Option<TransferId>,
+}
+
+/// What follows from an attempt's result.
+enum Verdict {
+    Done(Result<Response, ApiError>),
+    /// Another attempt follows at once, and this one counts as no failure.
+    Redirected,
+    Failed(ApiError, FailureSource),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FailureSource {
+    /// The server has responded with the error.
+    Server,
+    /// The connection broke, or none was made.
+    Disconnection,
+    /// No response came in time.
+    Timeout,
+}
+
+impl Retries<'_> {
+    /// Picks the server for the next attempt, and builds its request from the time already elapsed.
+    async fn choose(&mut self, request: impl FnOnce(Duration) -> Request) -> Result<(Attempt, Request), ApiError> {
+        let forwarder = self.forwarder;
+        let chosen = match self.is_background.then(|| forwarder.contact.server()) {
+            None => None,
+            Some(Ok(chosen)) => chosen,
+            Some(Err(_)) => {
+                let remaining = self.deadline().saturating_duration_since(Instant::now());
+                let chosen = Box::pin(forwarder.contact.await_server(remaining)).await;
+                // A missing server does not prove that an earlier attempt was not applied.
+                chosen.map_err(|error| self.uncertain.take().unwrap_or(error))?
+            }
+        };
+        let is_pinned = chosen.is_some();
+
+        let elapsed = self.start.elapsed();
+        let request = request(elapsed);
+        let address = self.full_servers.next_server(forwarder)?.or(chosen);
+        let address = address.or_else(|| forwarder.servers.lock().for_request(&request.body)).ok_or_else(no_servers)?;
+
+        // The servers may have forgotten the request's ID by now, and would apply the write twice.
+        let is_write = matches!(request.body, RequestBody::Write(_) | RequestBody::Relay(_));
+        if is_write
+            && elapsed >= UNCERTAIN_RETRY_WINDOW
+            && let Some(error) = self.uncertain.take()
+        {
+            return Err(error);
+        }
+
+        let attempt = Attempt {
+            address,
+            timeout: self.wait.saturating_sub(elapsed) + *forwarder.call_timeout.lock(),
+            is_pinned,
+            is_retryable: !matches!(&request.body, RequestBody::Operate(operation) if needs_live_server(operation)),
+            snapshot: match &request.body {
+                RequestBody::Operate(Operation::SnapshotOpen(open)) => Some(open.id),
+                _ => None,
+            },
+        };
+        Ok((attempt, request))
+    }
+
+    /// Makes the attempt. Returns `None` if the agent has moved to another server during a read.
+    async fn send(&mut self, attempt: &Attempt, request: Request) -> Option<Result<Response, RpcError>> {
+        let forwarder = self.forwarder;
+        let address = attempt.address.as_str();
+        forwarder.calls.increment();
+
+        // A user waits for this one, so it leaves a server that fails a liveness probe.
+        if self.wait.is_zero() && !attempt.is_pinned {
+            return Some(forwarder.watched(address, forwarder.pool.call(address, request, attempt.timeout)).await);
+        }
+
+        if matches!(request.body, RequestBody::Read(_)) {
+            return forwarder.call_until_moved(address, request, attempt.timeout, &mut self.previous_read).await;
+        }
+
+        tokio::select! {
+            biased;
+            result = forwarder.pool.call(address, request, attempt.timeout) => Some(result),
+            () = forwarder.contact.moved_from(address) => Some(Err(RpcError::Silent { address: address.to_owned() })),
+        }
+    }
+
+    /// Records what `result` shows about the server, and decides whether the call is over.
+    fn classify(&mut self, attempt: &Attempt, result: Option<Result<Response, RpcError>>) -> Verdict {
+        let forwarder = self.forwarder;
+        let Some(result) = result else {
+            // The new server starts a new round among the full ones.
+            self.full_servers = FullServers::default();
+            return Verdict::Redirected;
+        };
+
+        forwarder.record_rejection(&result);
+        let is_disconnected = result.as_ref().is_err_and(RpcError::is_disconnection);
+        if result.is_ok() || is_disconnected {
+            forwarder.contact.observe(&attempt.address, !is_disconnected);
+        }
+
+        if self.full_servers.passes_over(&attempt.address, &result) {
+            return Verdict::Redirected;
+        }
+
+        let (error, source) = match result {
+            Ok(Response::Refused(error)) => (prefixed(error), FailureSource::Server),
+            Err(error) if is_disconnected => (error.into_refusal(), FailureSource::Disconnection),
+            Err(error) => (error.into_refusal(), FailureSource::Timeout),
+            Ok(response) => {
+                if let Some(snapshot) = attempt.snapshot {
+                    forwarder.servers.lock().took(snapshot, attempt.address.clone());
+                }
+                return Verdict::Done(Ok(response));
+            }
+        };
+        if !error.may_retry() {
+            return Verdict::Done(Err(error));
+        }
+
+        forwarder.failed.increment();
+        if attempt.is_retryable { Verdict::Failed(error, source) } else { Verdict::Done(Err(error)) }
+    }
+
+    /// Waits until the next attempt is due. Returns `error` if there is none.
+    async fn prepare_retry(
+        &mut self,
+        attempt: &Attempt,
+        error: ApiError,
+        source: FailureSource,
+    ) -> Result<(), ApiError> {
+        let forwarder = self.forwarder;
+        let address = &attempt.address;
+        if error.kind == ErrorKind::Uncertain {
+            self.uncertain = Some(error.clone());
+        }
+        let has_expired = self.deadline() <= Instant::now();
+
+        if attempt.is_pinned {
+            if has_expired {
+                return Err(error);
+            }
+            if forwarder.contact.server().is_ok_and(|chosen| chosen.as_ref() == Some(address)) {
+                let backoff = BACKGROUND_BACKOFF + forwarder.jitter(BACKGROUND_BACKOFF);
+                let _either = Box::pin(timeout(backoff, forwarder.contact.moved_from(address))).await;
+            }
+            return Ok(());
+        }
+
+        if source == FailureSource::Disconnection {
+            forwarder.servers.lock().failed(address);
+        } else {
+            forwarder.pass_over_slow(address);
+        }
+        self.failures += 1;
+
+        // A connection that broke late says nothing about the other servers, so try each of them once.
+        let has_tried_all = self.failures >= forwarder.servers.lock().len();
+        if has_expired && (source == FailureSource::Server || has_tried_all) {
+            return Err(error);
+        }
+
+        tracing::debug!(server = address, %error, "RPC failed; trying the next server");
+        if has_tried_all {
+            forwarder.back_off().await;
+        }
+        Ok(())
+    }
+
+    /// Starts the hold timeout, unless it is running.
+    fn deadline(&mut self) -> Instant {
+        *self.deadline.get_or_insert_with(|| Instant::now() + self.forwarder.hold)
+    }
+}
+
 impl Forwarder {
     /// Tries each server in order until one responds for `datacenter` or the hold timeout expires. `wait` is how long
     /// the request may block; `body` builds the request from the time already elapsed.
-    #[expect(clippy::too_many_lines, reason = "one loop decides every retry")]
     pub(super) async fn call_with_retries(
         &self,
         datacenter: &DatacenterRoute,
@@ -43,116 +245,32 @@ impl Forwarder {
             self.exceeded.increment();
             return Err(too_often(exceeded));
         }
+
         let start = Instant::now();
-        let mut give_up = wait.is_zero().then_some(start + self.hold);
-        let mut tried = 0;
-        // The last error that left the outcome unknown.
-        let mut doubt = None;
-        let is_background = !wait.is_zero() || is_in_background();
-        let mut full = FullServers::default();
-        let mut previous = None;
+        let mut retries = Retries {
+            forwarder: self,
+            start,
+            wait,
+            deadline: wait.is_zero().then_some(start + self.hold),
+            is_background: !wait.is_zero() || is_in_background(),
+            failures: 0,
+            uncertain: None,
+            full_servers: FullServers::default(),
+            previous_read: None,
+        };
+        let request = |elapsed| Request {
+            datacenter: datacenter.name.clone(),
+            ..Request::new(credential.clone(), body(elapsed))
+        };
+
         loop {
-            let chosen = match is_background.then(|| self.contact.server()) {
-                None => None,
-                Some(Ok(chosen)) => chosen,
-                Some(Err(_)) => {
-                    let now = Instant::now();
-                    let left = give_up.get_or_insert(now + self.hold).saturating_duration_since(now);
-                    // A missing server does not prove that an earlier attempt was not applied.
-                    Box::pin(self.contact.await_server(left)).await.map_err(|error| doubt.take().unwrap_or(error))?
-                }
-            };
-            let stays = chosen.is_some();
-            let elapsed = start.elapsed();
-            let request =
-                Request { datacenter: datacenter.name.clone(), ..Request::new(credential.clone(), body(elapsed)) };
-            let address = full.next_server(self)?.or(chosen).or_else(|| self.servers.lock().for_request(&request.body));
-            let Some(address) = address else { return Err(no_servers()) };
-            let snapshot = match &request.body {
-                RequestBody::Operate(Operation::SnapshotOpen(open)) => Some(open.id),
-                _ => None,
-            };
-            let has_one_try = matches!(&request.body, RequestBody::Operate(it) if needs_live_server(it));
-            let is_read = matches!(request.body, RequestBody::Read(_));
-            let is_write = matches!(request.body, RequestBody::Write(_) | RequestBody::Relay(_));
-            if is_write
-                && elapsed >= UNCERTAIN_RETRY_WINDOW
-                && let Some(error) = doubt.take()
-            {
-                return Err(error);
-            }
-            let limit = wait.saturating_sub(elapsed) + *self.call_timeout.lock();
-            self.calls.increment();
-            let result = if wait.is_zero() && !stays {
-                self.watched(&address, self.pool.call(&address, request, limit)).await
-            } else if is_read {
-                let Some(result) = self.call_until_moved(&address, request, limit, &mut previous).await else {
-                    full = FullServers::default();
-                    continue;
-                };
-                result
-            } else {
-                tokio::select! {
-                    biased;
-                    result = self.pool.call(&address, request, limit) => result,
-                    () = self.contact.moved_from(&address) => Err(RpcError::Silent { address: address.clone() }),
-                }
-            };
-            self.record_rejection(&result);
-            let is_disconnected = result.as_ref().is_err_and(RpcError::is_disconnection);
-            if result.is_ok() || is_disconnected {
-                self.contact.observe(&address, !is_disconnected);
-            }
-            if full.passes_over(&address, &result) {
-                continue;
-            }
-            let (error, from_server) = match result {
-                Ok(Response::Refused(error)) if error.may_retry() => (prefixed(error), true),
-                Ok(Response::Refused(error)) => return Err(prefixed(error)),
-                Ok(response) => {
-                    if let Some(snapshot) = snapshot {
-                        self.servers.lock().took(snapshot, address);
-                    }
-                    return Ok(response);
-                }
-                Err(error) => match error.into_refusal() {
-                    error if error.may_retry() => (error, false),
-                    error => return Err(error),
-                },
-            };
-            self.failed.increment();
-            if has_one_try {
-                return Err(error);
-            }
-            if error.kind == ErrorKind::Uncertain {
-                doubt = Some(error.clone());
-            }
-            let now = Instant::now();
-            let over = now >= *give_up.get_or_insert(now + self.hold);
-            if stays {
-                if over {
-                    return Err(error);
-                }
-                if self.contact.server().is_ok_and(|chosen| chosen.as_ref() == Some(&address)) {
-                    let backoff = BACKGROUND_BACKOFF + self.jitter(BACKGROUND_BACKOFF);
-                    let _either = Box::pin(timeout(backoff, self.contact.moved_from(&address))).await;
-                }
-                continue;
-            }
-            if is_disconnected {
-                self.servers.lock().failed(&address);
-            } else {
-                self.pass_over_slow(&address);
-            }
-            tried += 1;
-            let all_tried = tried >= self.servers.lock().len();
-            // A connection that broke late says nothing about the other servers, so try each of them once.
-            if over && (from_server || all_tried) {
-                return Err(error);
-            }
-            tracing::debug!(server = address, %error, "RPC failed; trying the next server");
-            if all_tried {
-                self.back_off().await;
+            let (attempt, request) = retries.choose(request).await?;
+            let result = retries.send(&attempt, request).await;
+
+            match retries.classify(&attempt, result) {
+                Verdict::Done(result) => return result,
+                Verdict::Redirected => {}
+                Verdict::Failed(error, source) => retries.prepare_retry(&attempt, error, source).await?,
             }
         }
     }
@@ -177,6 +295,7 @@ impl Forwarder {
             if let Ok(result) = timeout(SILENCE, &mut call).await {
                 return result;
             }
+
             tokio::select! {
                 biased;
                 result = &mut call => return result,
@@ -194,6 +313,7 @@ impl Forwarder {
         let mut servers = self.servers.lock();
         let is_free = !self.contact.is_monitored() || servers.first().as_deref() != Some(address);
         let is_allowed = is_free || self.retry_budget.take().is_ok();
+
         if is_allowed {
             servers.failed(address);
         }

@@ -4,8 +4,9 @@ use lictor_runtime::{PeerIdentity, SeededRng};
 use lictor_types::archive::{SnapshotOpen, SnapshotRead};
 use lictor_types::command::{Effect, IntentionsDelete, KvCommand};
 use lictor_types::event::FollowEvents;
-use lictor_types::rpc::{Request, ServerAddress};
+use lictor_types::rpc::{RelayedWrite, Request, ServerAddress};
 use lictor_types::{Answer, Block, Deregistration, KvVerb, Member, RequestId, encoding};
+use tokio::time::Instant;
 
 use super::retries::SILENCE;
 use super::*;
