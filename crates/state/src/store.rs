@@ -138,18 +138,22 @@ impl Store {
     pub fn apply(&mut self, envelope: &Envelope) -> Applied {
         // Commands can be reordered before they reach the log, but state time must be monotonic.
         self.leader_time = self.leader_time.max(envelope.leader_time);
+
         if let Some(outcome) = self.replies.get(&envelope.request_id) {
             return Applied { outcome, changes: Changes::default() };
         }
+
+        // Expiry is part of applying, so that every server removes the same rows at the same index.
         self.kv.reap(self.leader_time);
         self.lock_delays.reap(self.leader_time);
         self.tokens.reap(envelope.wall_time());
         self.reap_staged();
         self.history.expire(self.leader_time);
+
         self.index = self.index.next();
-        let (now, wall) = (self.leader_time, envelope.wall_time());
-        let mut commit = Commit::new(self.index, now, wall);
+        let mut commit = Commit::new(self.index, self.leader_time, envelope.wall_time());
         let effect = self.dispatch(&mut commit, &envelope.command).unwrap_or_else(Effect::Refused);
+
         let outcome = Outcome { index: commit.at, effect };
         self.replies.insert(envelope.request_id, commit.now, &outcome);
         Applied { outcome, changes: commit.changes }
@@ -159,56 +163,56 @@ impl Store {
     pub(crate) fn dispatch(&mut self, commit: &mut Commit, command: &Command) -> Result<Effect, ApiError> {
         let indexes = &mut self.indexes;
         match command {
-            Command::Register(it) => self.register(commit, it),
-            Command::RegisterWithin(it) => self.register_within(commit, it),
-            Command::Deregister(it) => self.deregister(commit, it),
-            Command::Kv(it) => {
+            Command::Register(registration) => self.register(commit, registration),
+            Command::RegisterWithin(registration) => self.register_within(commit, registration),
+            Command::Deregister(deregistration) => self.deregister(commit, deregistration),
+            Command::Kv(operation) => {
                 let holders = Holders { sessions: &self.sessions, delays: &self.lock_delays };
-                self.kv.apply(commit, indexes, holders, it)
+                self.kv.apply(commit, indexes, holders, operation)
             }
-            Command::SessionCreate(it) => self.create_session(commit, it, TTL_MIN),
-            Command::SessionCreateWithin(it) => {
-                self.create_session(commit, &it.session, Duration::from_nanos(it.ttl_min_nanos))
+            Command::SessionCreate(session) => self.create_session(commit, session, TTL_MIN),
+            Command::SessionCreateWithin(bounded) => {
+                self.create_session(commit, &bounded.session, Duration::from_nanos(bounded.ttl_min_nanos))
             }
-            Command::SessionDestroy(it) => self.destroy_session(commit, it),
+            Command::SessionDestroy(destroy) => self.destroy_session(commit, destroy),
             Command::SessionsExpire(ids) => Ok(self.expire_sessions(commit, ids)),
-            Command::Transaction(it) => self.transact(commit, it),
-            Command::IntentionsSet(it) => self.intentions.set_entry(commit, indexes, &self.config_entries, it),
-            Command::IntentionsDelete(it) => Ok(self.intentions.delete_entry(commit, indexes, it)),
-            Command::IntentionUpsert(it) => self.intentions.upsert(commit, indexes, &self.config_entries, it),
-            Command::IntentionDelete(it) => Ok(self.intentions.delete(commit, indexes, it)),
-            Command::TokenSet(it) => self.tokens.set(commit, it),
-            Command::AclSet(it) => self.set_acl(commit, it),
-            Command::AclDelete(it) => self.delete_acl(commit, it),
-            Command::AclBootstrap(it) => self.bootstrap_acl(commit, it),
+            Command::Transaction(transaction) => self.transact(commit, transaction),
+            Command::IntentionsSet(set) => self.intentions.set_entry(commit, indexes, &self.config_entries, set),
+            Command::IntentionsDelete(delete) => Ok(self.intentions.delete_entry(commit, indexes, delete)),
+            Command::IntentionUpsert(upsert) => self.intentions.upsert(commit, indexes, &self.config_entries, upsert),
+            Command::IntentionDelete(delete) => Ok(self.intentions.delete(commit, indexes, delete)),
+            Command::TokenSet(token) => self.tokens.set(commit, token),
+            Command::AclSet(set) => self.set_acl(commit, set),
+            Command::AclDelete(delete) => self.delete_acl(commit, delete),
+            Command::AclBootstrap(bootstrap) => self.bootstrap_acl(commit, bootstrap),
             Command::TokenDelete(accessor_id) => self.tokens.delete(accessor_id),
-            Command::JoinTokenSet(it) => Ok(self.tokens.set_join_token(it.clone())),
+            Command::JoinTokenSet(token) => Ok(self.tokens.set_join_token(token.clone())),
             Command::JoinTokenUse(lookup) => self.tokens.use_join_token(lookup),
-            Command::ClusterInitialize(it) => Ok(self.cluster.initialize(it)),
-            Command::AuthorityInitialize(it) => Ok(self.cluster.initialize_ca(commit, indexes, it)),
-            Command::ServiceClaim(it) => {
-                self.touch_namespace(commit, &it.service);
-                self.cluster.claim(it)
+            Command::ClusterInitialize(identity) => Ok(self.cluster.initialize(identity)),
+            Command::AuthorityInitialize(ca) => Ok(self.cluster.initialize_ca(commit, indexes, ca)),
+            Command::ServiceClaim(claim) => {
+                self.touch_namespace(commit, &claim.service);
+                self.cluster.claim(claim)
             }
-            Command::ServiceRelease(it) => {
-                self.touch_namespace(commit, &it.service);
-                Ok(self.cluster.release(it))
+            Command::ServiceRelease(claim) => {
+                self.touch_namespace(commit, &claim.service);
+                Ok(self.cluster.release(claim))
             }
             Command::CoordinatesSet(rows) => Ok(self.set_coordinates(commit, rows)),
             Command::ServerRemoved(id) => Ok(self.cluster.remember_removed(id)),
-            Command::NodeLogin(it) => self.node_login(commit, it),
-            Command::AuthorityConfigure(it) => self.cluster.configure_ca(commit, indexes, it),
-            Command::AuthorityReplace(it) => Ok(self.cluster.replace_ca(commit, indexes, it)),
-            Command::LoginRenew(it) => self.login_renew(commit, it),
-            Command::RestorePart(it) => self.restore_part(commit, it),
-            Command::RestoreCommit(it) => self.restore_commit(commit, it),
+            Command::NodeLogin(login) => self.node_login(commit, login),
+            Command::AuthorityConfigure(settings) => self.cluster.configure_ca(commit, indexes, settings),
+            Command::AuthorityReplace(replacement) => Ok(self.cluster.replace_ca(commit, indexes, replacement)),
+            Command::LoginRenew(renewal) => self.login_renew(commit, renewal),
+            Command::RestorePart(part) => self.restore_part(commit, part),
+            Command::RestoreCommit(restore) => self.restore_commit(commit, restore),
             Command::RestoreAbort(id) => Ok(self.restore_abort(id)),
-            Command::AutopilotSet(it) => Ok(self.cluster.set_autopilot(commit, indexes, it)),
-            Command::PreparedQuerySet(it) => self.set_prepared_query(commit, it),
-            Command::PreparedQueryDelete(it) => self.prepared_queries.delete(commit, indexes, it),
-            Command::ConfigEntrySet(it) => self.set_config_entry(commit, it),
-            Command::ConfigEntryDelete(it) => self.delete_config_entry(commit, it),
-            Command::VirtualAddressesSet(it) => self.set_virtual_addresses(commit, it),
+            Command::AutopilotSet(set) => Ok(self.cluster.set_autopilot(commit, indexes, set)),
+            Command::PreparedQuerySet(set) => self.set_prepared_query(commit, set),
+            Command::PreparedQueryDelete(delete) => self.prepared_queries.delete(commit, indexes, delete),
+            Command::ConfigEntrySet(set) => self.set_config_entry(commit, set),
+            Command::ConfigEntryDelete(delete) => self.delete_config_entry(commit, delete),
+            Command::VirtualAddressesSet(set) => self.set_virtual_addresses(commit, set),
             Command::StateCompare => Ok(Effect::Applied),
         }
     }
