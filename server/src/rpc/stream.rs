@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use lictor_runtime::Tasks;
 use lictor_state::Store;
-use lictor_state::access::Rules;
+use lictor_state::access::{AclVersion, Rules};
 use lictor_types::{ApiError, Index};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -42,11 +42,15 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Streams that a sweep checks before it lets other tasks run.
 const SWEEP_BATCH: usize = 256;
 
+type Subscribers = Mutex<BTreeMap<u64, Arc<Subscriber>>>;
+
 /// The streams of one server.
 pub(super) struct Streams {
     datacenter: Arc<ServerDatacenter>,
     feeds: Feeds,
-    subscribers: Mutex<BTreeMap<u64, Arc<Subscriber>>>,
+    subscribers: Subscribers,
+    /// Those of `subscribers` whose permissions also depend on the catalog.
+    viewers: Subscribers,
     next_id: AtomicU64,
 }
 
@@ -69,6 +73,7 @@ impl Streams {
             datacenter,
             feeds: Feeds::default(),
             subscribers: Mutex::default(),
+            viewers: Mutex::default(),
             next_id: AtomicU64::new(0),
         });
         for priority in Priority::ALL {
@@ -89,26 +94,54 @@ impl Streams {
         datacenter.published.look(|store| datacenter.authorizer.resolve(store, lookup, now))
     }
 
+    /// Has the sweep check `subscriber` after every write, if its permissions depend on the catalog.
+    fn note_viewer(&self, subscriber: &Arc<Subscriber>) {
+        let is_viewer = subscriber.rules.lock().depend_on_catalog();
+        if is_viewer {
+            self.viewers.lock().insert(subscriber.id, Arc::clone(subscriber));
+        }
+    }
+
     /// Wakes the sessions whose permissions have changed, and all of them while this server relays.
     async fn sweep(self: Arc<Self>) {
-        let mut checked = self.index();
+        let observe = |store: &Store| (store.index(), AclVersion::new(store));
+        let (mut checked_index, mut checked_acls) = self.datacenter.published.look(observe);
+
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
-            let is_relaying = self.datacenter.wan_relay.is_active();
+
             // No watch covers all changes of tokens: logins, replication and the removal of a node wake none.
-            if std::mem::replace(&mut checked, self.index()) == checked && !is_relaying {
-                continue;
-            }
-            let subscribers: Vec<_> = self.subscribers.lock().values().cloned().collect();
-            for batch in subscribers.chunks(SWEEP_BATCH) {
-                for subscriber in batch {
-                    if is_relaying || !self.rules(subscriber.lookup).is_ok_and(|it| it == *subscriber.rules.lock()) {
-                        subscriber.wake.notify_one();
-                    }
-                }
-                tokio::task::yield_now().await;
+            let (index, acls) = self.datacenter.published.look(observe);
+            let has_state_changed = std::mem::replace(&mut checked_index, index) != index;
+            let have_acls_changed = !acls.is_same(&checked_acls);
+            checked_acls = acls;
+
+            if self.datacenter.wan_relay.is_active() {
+                wake_where(&self.subscribers, |_| true).await;
+            } else if have_acls_changed {
+                wake_where(&self.subscribers, |subscriber| self.has_outdated_rules(subscriber)).await;
+            } else if has_state_changed {
+                wake_where(&self.viewers, |subscriber| self.has_outdated_rules(subscriber)).await;
             }
         }
+    }
+
+    fn has_outdated_rules(&self, subscriber: &Subscriber) -> bool {
+        !self.rules(subscriber.lookup).is_ok_and(|rules| rules == *subscriber.rules.lock())
+    }
+}
+
+/// Wakes those of `subscribers` that are due.
+async fn wake_where(subscribers: &Subscribers, is_due: impl Fn(&Subscriber) -> bool) {
+    let subscribers: Vec<_> = subscribers.lock().values().cloned().collect();
+
+    for batch in subscribers.chunks(SWEEP_BATCH) {
+        for subscriber in batch {
+            if is_due(subscriber) {
+                subscriber.wake.notify_one();
+            }
+        }
+        tokio::task::yield_now().await;
     }
 }
 

@@ -141,6 +141,7 @@ impl Session {
         let subscriber =
             Arc::new(Subscriber { id, lookup, rules: rules.into(), marks: Mutex::default(), wake: Notify::new() });
         streams.subscribers.lock().insert(id, Arc::clone(&subscriber));
+        streams.note_viewer(&subscriber);
         Ok(Box::new(Self {
             _counted: datacenter.admission.open_stream(),
             subscriber,
@@ -185,9 +186,14 @@ impl Session {
     /// Returns whether the token's permissions have changed.
     fn refresh_rules(&mut self) -> Result<bool, ApiError> {
         let current = self.streams.rules(self.subscriber.lookup)?;
-        let mut rules = self.subscriber.rules.lock();
-        let has_changed = *rules != current;
-        *rules = current;
+        let has_changed = {
+            let mut rules = self.subscriber.rules.lock();
+            std::mem::replace(&mut *rules, current) != *rules
+        };
+
+        if has_changed {
+            self.streams.note_viewer(&self.subscriber);
+        }
         Ok(has_changed)
     }
 
@@ -303,6 +309,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.streams.subscribers.lock().remove(&self.subscriber.id);
+        self.streams.viewers.lock().remove(&self.subscriber.id);
         for (id, subscription) in &self.subscriptions {
             self.leave(&subscription.feed, *id);
         }

@@ -10,7 +10,7 @@ use lictor_runtime::PeerIdentity;
 use lictor_state::access::{Authorizer, LeaderTask};
 use lictor_types::access::{Level, Rule};
 use lictor_types::acl::{AclDelete, AclKind, TemplatedPolicy};
-use lictor_types::command::IntentionUpsert;
+use lictor_types::command::{IntentionUpsert, ServiceClaim};
 use lictor_types::config_entry::{ConfigEntryDelete, ConfigEntryKey, ConfigEntrySet};
 use lictor_types::discovery_chain::ChainQuery;
 use lictor_types::query::{IntentionMatch, ServiceQuery};
@@ -313,6 +313,47 @@ async fn nothing_is_sent_after_a_permission_or_the_token_is_revoked() {
     let refused = Response::Refused(ApiError::acl_not_found());
     assert_eq!((client.next().await, client.responses.next().await), (Some(refused.clone()), None));
     assert_eq!(fixture.open_as(PeerIdentity::Client { node: "n".into() }, "web").await.1, refused);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_writes_than_those_of_acls_check_no_permissions() {
+    let fixture = Fixture::new(true).await;
+    fixture.set_token("web", reads("")).await;
+    let mut client = fixture.open("web", &[]).await;
+    client.drain().await;
+
+    // Only a check can notice and replace these.
+    let subscriber = fixture.streams.subscribers.lock().values().next().cloned().unwrap();
+    let wrong_rules = fixture.streams.rules(None).unwrap();
+    *subscriber.rules.lock() = wrong_rules.clone();
+
+    fixture.register(1, "passing", "").await;
+    client.drain().await;
+    assert_eq!(*subscriber.rules.lock(), wrong_rules);
+
+    fixture.set_token("other", Vec::new()).await;
+    client.drain().await;
+    assert_ne!(*subscriber.rules.lock(), wrong_rules);
+}
+
+#[tokio::test(start_paused = true)]
+async fn viewer_loses_a_subscription_with_its_namespaces_service() {
+    let fixture = Fixture::new(true).await;
+    let claim = ServiceClaim { service: "web".into(), namespace: "shop".into() };
+    fixture.write(Command::ServiceClaim(claim.clone())).await;
+    let token = Token {
+        accessor_id: "viewer".into(),
+        lookup: fixture.server.datacenter.seal.token_lookup("viewer"),
+        auth_method: lictor_types::viewer::auth_method_of("shop"),
+        ..Token::default()
+    };
+    fixture.write(Command::TokenSet(Box::new(token))).await;
+    let mut client = fixture.open("viewer", &[intentions()]).await;
+    assert!(matches!(client.drain().await[..], [(0, Update::Value { .. })]));
+
+    fixture.write(Command::ServiceRelease(claim)).await;
+    let updates = client.drain().await;
+    assert!(matches!(updates[..], [(0, Update::Rejected(_))]), "{updates:?}");
 }
 
 #[tokio::test(start_paused = true)]
