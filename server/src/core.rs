@@ -246,6 +246,9 @@ impl Core {
     /// Sends this server's sidecars to the others, and serves them for up to `limit` while they move.
     #[doc(hidden)]
     pub async fn hand_over_sidecars(&self, limit: Duration) {
+        // A sidecar learns of the stop only at its next heartbeat.
+        let limit = limit + self.datacenter.heard.interval_extension();
+
         if tokio::time::timeout(limit, self.datacenter.hand_over_sidecars()).await.is_err() {
             tracing::info!("stopping before all sidecars have moved to other servers");
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_rpc::extension::ServerReport;
+use lictor_rpc::heartbeats::INTERVAL_EXTENSION;
 use lictor_types::NodeName;
 use lictor_types::rpc::{Report, ServerAddress};
 use parking_lot::Mutex;
@@ -16,6 +17,8 @@ use tokio::time::Instant;
 
 /// A stream is silent after this long: one interval, and a late heartbeat.
 pub(crate) const STREAM_SILENT_AFTER: Duration = Duration::from_secs(7);
+/// From this many members on, sidecars send their heartbeats at a longer interval.
+const LONG_INTERVAL_MEMBERS: u32 = 5_000;
 /// A report ends with the change that passes this size.
 const REPORT_BYTES: usize = 256 * 1024;
 /// How long after a receipt heartbeats are acknowledged without a leader. It covers an election.
@@ -63,6 +66,13 @@ impl Table {
             self.changes.insert(node, change);
         }
     }
+
+    fn interval_extension(&self) -> Duration {
+        match self.servers.as_deref() {
+            Some(Report::Servers(_, Some(LONG_INTERVAL_MEMBERS..))) => INTERVAL_EXTENSION,
+            _ => Duration::ZERO,
+        }
+    }
 }
 
 impl HeardSidecars {
@@ -89,10 +99,17 @@ impl HeardSidecars {
     pub(super) fn remove_silent(&self) {
         let now = Instant::now();
         let mut table = self.0.lock();
-        let silent: Vec<_> = table.open.extract_if(.., |_, it| now - it.heard_at > STREAM_SILENT_AFTER).collect();
+        let limit = STREAM_SILENT_AFTER + table.interval_extension();
+
+        let silent: Vec<_> = table.open.extract_if(.., |_, stream| now - stream.heard_at > limit).collect();
         for (node, _) in silent {
             table.change(node, Change::Silent);
         }
+    }
+
+    /// What this server adds to the interval of its sidecars' heartbeats, and to the timeouts that depend on it.
+    pub(crate) fn interval_extension(&self) -> Duration {
+        self.0.lock().interval_extension()
     }
 
     pub(crate) fn has(&self, node: &NodeName) -> bool {
@@ -107,6 +124,8 @@ impl HeardSidecars {
     pub(super) fn fill(&self, report: &mut ServerReport, new_list: impl FnOnce() -> u64) -> bool {
         let mut table = self.0.lock();
         (report.list, report.sequence) = table.list.unwrap_or_else(|| (new_list(), 0));
+        report.has_long_interval = !table.interval_extension().is_zero();
+
         let mut bytes = 0;
         while bytes < REPORT_BYTES {
             let Some((node, change)) = table.changes.pop_first() else { return table.list.is_none() };

@@ -56,6 +56,8 @@ struct Table {
     /// When a server was last reported as busy.
     busy_at: Option<Instant>,
     is_stopping: bool,
+    /// How much longer than usual a sidecar waits between two heartbeats.
+    interval_extension: Duration,
 }
 
 impl Table {
@@ -64,8 +66,10 @@ impl Table {
             return;
         }
         self.scanned_at = Some(now);
-        self.own.retain(|_, at| now - *at < SILENT_AFTER);
-        self.moving.retain(|_, at| now - *at < SILENT_AFTER);
+
+        let sidecar_limit = SILENT_AFTER + self.interval_extension;
+        self.own.retain(|_, at| now - *at < sidecar_limit);
+        self.moving.retain(|_, at| now - *at < sidecar_limit);
         self.staying.retain(|_, at| now - *at < STAYS_FOR);
         self.others.retain(|_, (_, at)| now - *at < SILENT_AFTER);
     }
@@ -122,6 +126,10 @@ impl Sidecars {
     pub(crate) fn set_counts(&self, counts: BTreeMap<String, u32>, own_id: &str) {
         let others = counts.into_iter().filter(|(id, _)| id != own_id);
         self.table().others = others.map(|(id, count)| (id, (count, Instant::now()))).collect();
+    }
+
+    pub(crate) fn set_interval_extension(&self, extension: Duration) {
+        self.table().interval_extension = extension;
     }
 
     pub(crate) fn defer_levelling(&self) {

@@ -45,6 +45,7 @@ struct HeartbeatStream {
     is_pod: bool,
     /// See [`Heartbeat::says_goodbye`].
     says_goodbye: bool,
+    takes_long_interval: bool,
     goodbye: Option<Goodbye>,
     has_begun_leave: bool,
     events: watch::Receiver<u64>,
@@ -59,7 +60,8 @@ struct HeartbeatStream {
 
 pub(super) fn serve(handler: RpcHandler, node: NodeName, mut heartbeats: Heartbeats) -> Notices {
     let open = async move {
-        let Heartbeat { keepalive, says_goodbye, .. } = timeout(OPEN_LIMIT, heartbeats.next()).await.ok()??;
+        let Heartbeat { keepalive, says_goodbye, takes_long_interval, .. } =
+            timeout(OPEN_LIMIT, heartbeats.next()).await.ok()??;
         let keepalive = keepalive?;
         let goodbyes = heartbeats.map(|heartbeat| heartbeat.goodbye).ready_chunks(QUEUED_MAX);
 
@@ -71,6 +73,7 @@ pub(super) fn serve(handler: RpcHandler, node: NodeName, mut heartbeats: Heartbe
             heartbeats: goodbyes.map(|queued| queued.into_iter().flatten().next()).boxed(),
             is_pod: keepalive.1.meta.contains_key(POD_UID_META),
             says_goodbye,
+            takes_long_interval,
             goodbye: None,
             has_begun_leave: false,
             responses: 0,
@@ -163,6 +166,8 @@ impl HeartbeatStream {
         let is_reported = self.is_accepted && !notice.is_relayed && !datacenter.heard.needs_keepalives();
         let result = if is_reported && self.is_passing && self.is_pod {
             datacenter.sidecars.record(&self.node);
+            // Only here do the reports stand in for the heartbeats, whose interval the leader otherwise relies on.
+            notice.has_long_interval = self.takes_long_interval && !datacenter.heard.interval_extension().is_zero();
             datacenter.heard.acknowledgement(*datacenter.load.is_led.borrow()).ok_or_else(ApiError::no_leader)
         } else {
             let (result, via) = relay::observe(self.forward_keepalive()).await;
@@ -177,7 +182,10 @@ impl HeartbeatStream {
                 notice.move_to = datacenter.move_target(self.node.as_str());
                 self.servers = Some(servers);
             }
-            Err(error) => notice.error = Some(error),
+            Err(error) => {
+                notice.error = Some(error);
+                notice.has_long_interval = false;
+            }
         }
         notice
     }

@@ -4,6 +4,7 @@
 //! the request passes and the reply does not. Once the leader has applied the write, the connection is cut before any
 //! byte of the reply arrives, and the client has to retry.
 
+mod heartbeat_interval;
 mod network;
 mod spreading;
 

@@ -40,6 +40,8 @@ struct LineNow {
     state: State,
     /// Bytes that came back while it was held, and went nowhere.
     swallowed: usize,
+    /// Bytes that the dialler has written.
+    sent: usize,
     wakers: Vec<Waker>,
 }
 
@@ -90,6 +92,12 @@ impl Network {
     pub(crate) fn dialled(&self, from: &str, to: &str) -> usize {
         let wires = self.0.lock();
         wires.lines.iter().filter(|it| it.from == from && it.to == to && it.protocol == ALPN_RPC).count()
+    }
+
+    /// The bytes that `from` has sent on the connections that it has dialled.
+    pub(crate) fn sent_by(&self, from: &str) -> usize {
+        let wires = self.0.lock();
+        wires.lines.iter().filter(|line| line.from == from).map(|line| line.now.lock().sent).sum()
     }
 
     /// Takes the host at `address` off the network for good.
@@ -148,7 +156,7 @@ impl Transport for Host {
             };
             let listener = wires.listeners.get(address).ok_or(io::ErrorKind::ConnectionRefused)?;
             listener.try_send(accepted).map_err(|_| io::ErrorKind::ConnectionRefused)?;
-            let now = Mutex::new(LineNow { state: State::Open, swallowed: 0, wakers: Vec::new() });
+            let now = Mutex::new(LineNow { state: State::Open, swallowed: 0, sent: 0, wakers: Vec::new() });
             let line = Arc::new(Line { from: self.address.clone(), to: address.to_owned(), protocol, now });
             wires.lines.push(Arc::clone(&line));
             Ok(Box::new(End { line, stream: Some(near) }) as Stream)
@@ -212,7 +220,9 @@ impl AsyncRead for End {
 
 impl AsyncWrite for End {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.look(context)?.0.poll_write(context, bytes)
+        let count = std::task::ready!(self.look(context)?.0.poll_write(context, bytes))?;
+        self.line.now.lock().sent += count;
+        Poll::Ready(Ok(count))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

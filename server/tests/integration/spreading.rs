@@ -8,7 +8,7 @@ use super::*;
 
 const SIDECARS: usize = 60;
 
-fn start_sidecar(cluster: &Cluster, number: usize, server: usize) -> Arc<Forwarder> {
+pub(super) fn start_sidecar(cluster: &Cluster, number: usize, server: usize) -> Arc<Forwarder> {
     let node = format!("pod-{number}.shop");
     let transport = cluster.network.host(&node, PeerIdentity::Client { node: node.clone() });
     let rng = Arc::new(SeededRng::new(number as u64));

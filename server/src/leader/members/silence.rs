@@ -284,6 +284,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn long_interval_gives_a_pod_25_seconds_from_its_last_heartbeat() {
+        let table = ten_pods().await;
+        let mut report = lictor_rpc::extension::ServerReport::default();
+        report.has_long_interval = true;
+        table.record_server_report(&report, vec![table.list().remove(0)], &Default::default());
+
+        // The last heartbeat comes at second 8.
+        for second in 1..=20 {
+            run(&table, 1, 1..10, CALM, Listing::Listed).await;
+            report.sequence = second;
+            report.silent.extend((second == 20).then(|| "pod-0".parse().unwrap()));
+            table.record_server_report(&report, Vec::new(), &Default::default());
+        }
+
+        assert_eq!(run(&table, 13, 1..10, CALM, Listing::Listed).await, 0);
+        assert_eq!(run(&table, 1, 1..10, CALM, Listing::Listed).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn lost_server_restarts_the_timers_and_no_keepalive_shortens_them() {
         let table = ten_pods().await;
         let one_follower = LeaderState { followers: 1, ..CALM };

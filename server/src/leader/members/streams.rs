@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lictor_rpc::extension::ServerReport;
+use lictor_rpc::heartbeats::INTERVAL_EXTENSION;
 use lictor_state::published::Published;
 use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, Member, MemberStatus, NodeName};
@@ -71,7 +72,9 @@ impl MemberTable {
                 tracing::debug!(%error, "rejected a heartbeat stream");
             }
         }
-        let silent_since = now.checked_sub(STREAM_SILENT_AFTER).unwrap_or(now);
+
+        let extension = if report.has_long_interval { INTERVAL_EXTENSION } else { Duration::ZERO };
+        let silent_since = now.checked_sub(STREAM_SILENT_AFTER + extension).unwrap_or(now);
         for (nodes, heard_at, closed_at) in
             [(&report.silent, silent_since, None), (&report.closed, now, Some(now)), (&report.ended, now, None)]
         {
@@ -80,6 +83,11 @@ impl MemberTable {
                 let id = streams.remove(node).filter(|_| !has_moved);
                 let Some(tracked) = id.and_then(|id| members.timers(node, &id)) else { continue };
                 tracked.at = tracked.keepalive_at.max(heard_at);
+                if heard_at < now {
+                    // Once for the later report, and once because pods that are cut off together fall silent over the
+                    // longer interval. All of them must be silent before the first one fails.
+                    tracked.uncounted = 2 * extension;
+                }
                 let has_stopped = report.stopped.as_ref().is_some_and(|stopped| stopped.contains(node));
                 tracked.closed_at = closed_at.filter(|_| has_stopped || now - tracked.keepalive_at > SETTLED_AFTER);
             }
