@@ -1,5 +1,6 @@
 //! Single sign-on with the habits of real providers, and with the configurations of the manual.
 
+mod guide;
 mod keycloak;
 mod provider;
 

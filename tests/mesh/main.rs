@@ -9,6 +9,7 @@ mod federation;
 mod gateway;
 mod gateways;
 mod guards;
+mod guides;
 mod issuers;
 mod machines;
 mod migration;

@@ -8,6 +8,7 @@ pub mod consul;
 pub mod debian;
 pub mod dns;
 pub mod envoy;
+pub mod guide;
 pub mod http;
 pub mod linearizability;
 pub mod manual;
