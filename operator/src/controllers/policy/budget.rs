@@ -33,6 +33,14 @@ enum Budget {
     Routes,
 }
 
+/// An accepted resource that must fit into a budget.
+struct Change<'a> {
+    /// The index of its decision.
+    index: usize,
+    resource: &'a Resource,
+    cost: &'a Cost,
+}
+
 impl Budget {
     fn for_kind(kind: Kind) -> Self {
         match kind {
@@ -59,32 +67,40 @@ impl Budget {
 
 /// Rejects the accepted resources that do not fit their namespace's budget. Older ones are admitted first.
 pub(super) fn apply(decisions: &mut [Decision<'_>], datacenter: &ConsulDatacenter, entries: &Entries, limit_mib: u16) {
-    let mut changes = BTreeMap::<(&str, Budget), Vec<(usize, &Resource, &Cost)>>::new();
-    for (offset, decision) in decisions.iter().enumerate() {
+    let mut changes = BTreeMap::<(&str, Budget), Vec<Change<'_>>>::new();
+    for (index, decision) in decisions.iter().enumerate() {
         let resource = decision.resource;
         let (Ok(()), Ok(desired)) = (&decision.verdict, &resource.desired) else { continue };
-
-        let stored = entries.get(&resource.kind).and_then(|stored| stored.get(&resource.target));
-        let is_covered = stored.is_some_and(|stored| stored.cost.covers(&desired.cost));
-        // A namespace has only one of these, and it restricts all its services.
-        let is_wildcard = resource.kind == Kind::ServiceIntentions && resource.target.ends_with(WILDCARD);
-        if !is_covered && !is_wildcard && !is_admin(datacenter, &resource.namespace) {
-            let budget = (resource.namespace.as_str(), Budget::for_kind(resource.kind));
-            changes.entry(budget).or_default().push((offset, resource, &desired.cost));
+        if is_exempt(resource, &desired.cost, datacenter, entries) {
+            continue;
         }
+
+        let budget = (resource.namespace.as_str(), Budget::for_kind(resource.kind));
+        changes.entry(budget).or_default().push(Change { index, resource, cost: &desired.cost });
     }
 
     for ((namespace, budget), mut pending) in changes {
         let mut ledger = stored_entries(entries, datacenter, namespace, budget);
+        // What is stored stays, even above a limit that has been lowered since.
         let limit = (u64::from(limit_mib) * MIB).max(ledger.total());
 
-        pending.sort_by_key(|(_, resource, _)| resource.created_at);
-        for (offset, resource, cost) in pending {
+        pending.sort_by_key(|change| change.resource.created_at);
+        for Change { index, resource, cost } in pending {
             if !ledger.admit((resource.kind, &resource.target), cost, limit) {
-                decisions[offset].verdict = Err(budget.exceeded(limit_mib));
+                decisions[index].verdict = Err(budget.exceeded(limit_mib));
             }
         }
     }
+}
+
+/// Whether `resource`, whose desired entry has `cost`, is admitted however full the budget is.
+fn is_exempt(resource: &Resource, cost: &Cost, datacenter: &ConsulDatacenter, entries: &Entries) -> bool {
+    let stored = entries.get(&resource.kind).and_then(|by_name| by_name.get(&resource.target));
+    let costs_no_more = stored.is_some_and(|stored| stored.cost.covers(cost));
+    // A namespace has only one of these, and it restricts all its services.
+    let is_wildcard = resource.kind == Kind::ServiceIntentions && resource.target.ends_with(WILDCARD);
+
+    costs_no_more || is_wildcard || is_admin(datacenter, &resource.namespace)
 }
 
 /// What the resources of `namespace` have stored at the expense of `budget`.
@@ -95,8 +111,8 @@ fn stored_entries<'a>(
     budget: Budget,
 ) -> Ledger<'a> {
     let mut versions = Vec::new();
-    for (kind, of_kind) in entries.iter().filter(|(kind, _)| Budget::for_kind(**kind) == budget) {
-        for (name, stored) in of_kind {
+    for (kind, by_name) in entries.iter().filter(|(kind, _)| Budget::for_kind(**kind) == budget) {
+        for (name, stored) in by_name {
             if stored.owner_in(datacenter).is_some_and(|owner| split_id(owner).0 == namespace) {
                 versions.push(((*kind, name.as_str()), &stored.cost));
             }

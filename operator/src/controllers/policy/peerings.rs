@@ -18,7 +18,7 @@ use lictor_peering::names::is_label;
 use lictor_pod::gateway::GatewayKind;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Rng, SystemRng};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::authorize::{Decision, Owners, authorize};
@@ -30,7 +30,7 @@ use super::resource::{Desired, Problem, Reason, Resource};
 use super::status::{Outcome, TokenStatus, stored_in};
 use crate::controllers::ReconcileError;
 use crate::k8s::digest::digest;
-use crate::servers::{Request, ServerError};
+use crate::servers::{Request, ServerError, decode};
 
 const KINDS: &[Kind] = &[Kind::PeeringAcceptor, Kind::PeeringDialer];
 /// The meta key with the resource's kind and ID.
@@ -47,7 +47,7 @@ const DIAL_LIMIT: Duration = Duration::from_secs(8);
 /// The job.
 pub(super) struct Peerings {
     survey: SharedSurvey,
-    /// Whether the last pass found neither resources nor peerings of theirs.
+    /// Whether the last pass observed neither resources nor peerings of theirs.
     is_idle: bool,
 }
 
@@ -61,16 +61,31 @@ struct Stored {
     meta: BTreeMap<String, String>,
 }
 
+/// Where a resource's token is. As JSON, this is the resource's body.
+#[derive(Default, Serialize, Deserialize)]
+struct SecretKeyRef {
+    /// The name of a Secret in the resource's namespace.
+    name: String,
+    key: String,
+}
+
 /// One valid resource, with its peering and its Secret.
 struct Side<'a> {
     pass: &'a Pass<'a>,
     resource: &'a Resource,
     stored: &'a Stored,
+    /// The resource's [`PEERING_VERSION`], or 0 without that annotation.
     version: u64,
     secrets: Api<Secret>,
-    name: String,
-    key: String,
+    secret_ref: SecretKeyRef,
     secret: Option<Secret>,
+}
+
+/// The result of syncing a resource's token.
+struct Synced {
+    /// Whether a token was generated or dialled with.
+    is_written: bool,
+    token: TokenStatus,
 }
 
 /// Validates the translated spec of the resource `name`, and completes `desired`.
@@ -78,11 +93,18 @@ pub(super) fn check(name: &str, body: &Value, desired: Desired) -> Result<Desire
     if !is_label(name) {
         return Err(Problem::invalid("metadata.name: the name of a peer has at most 63 characters and no dots"));
     }
+
+    // The translation has checked that both are strings.
     let secret = &body["Peer"]["Secret"];
-    if !secret["Name"].as_str().unwrap_or_default().split('.').all(is_label) {
+    let secret_ref = SecretKeyRef {
+        name: secret["Name"].as_str().unwrap_or_default().to_owned(),
+        key: secret["Key"].as_str().unwrap_or_default().to_owned(),
+    };
+    if !secret_ref.name.split('.').all(is_label) {
         return Err(Problem::invalid(format!("spec.peer.secret.name: {} is not the name of a Secret", secret["Name"])));
     }
-    Ok(Desired { body: Some(json!([secret["Name"], secret["Key"]]).to_string()), ..desired })
+
+    Ok(Desired { body: Some(json!(secret_ref).to_string()), ..desired })
 }
 
 impl Job for Peerings {
@@ -114,77 +136,116 @@ impl Peerings {
         if self.is_idle && !has_resources {
             return Ok(Progress::Done);
         }
-        let stored: Vec<Stored> = match servers.get("/v1/peerings", &[]).await {
+
+        let peerings: Vec<Stored> = match servers.get("/v1/peerings", &[]).await {
             // The servers are of an earlier release.
             Err(ServerError::Refused { status: 404, .. }) => Vec::new(),
             listed => listed?,
         };
-        self.is_idle = !has_resources && stored.iter().all(|it| it.owner().is_none());
-        for peering in &stored {
-            let Some((kind, id)) = peering.owner() else { continue };
-            let owner_state = snapshot.owner_state(datacenter, kind, id, &|resource| resource.name == peering.name);
-            if pass.may_delete(kind, id, owner_state).await? {
-                let user = pass.user_of_deletion(kind, id).await;
-                servers.delete(&format!("/v1/peering/{}", peering.name), &user.query(&[])).await?;
-                tracing::info!(peer = peering.name, owner = id, "deleted peering");
-            }
-        }
-        let find = |resource: &Resource| stored.iter().find(|it| it.name == resource.name).cloned().unwrap_or_default();
+        self.is_idle = !has_resources && peerings.iter().all(|peering| peering.owner().is_none());
+
+        delete_orphans(pass, &peerings).await?;
+
+        let stored_for = |resource: &Resource| {
+            peerings.iter().find(|peering| peering.name == resource.name).cloned().unwrap_or_default()
+        };
+        let holds = |resource: &Resource| stored_for(resource).is_owned_by(resource);
         let mut syncs = Vec::new();
-        for decision in authorize(snapshot, datacenter, KINDS, &Owners::new(), &|it| find(it).is_of(it)) {
-            syncs.push(self.sync_resource(pass, find(decision.resource), decision));
+        for decision in authorize(snapshot, datacenter, KINDS, &Owners::new(), &holds) {
+            syncs.push(self.sync_resource(pass, stored_for(decision.resource), decision));
         }
-        // Side by side, because an unreachable peer takes seconds.
-        Ok(reporter.report(join_all(syncs).await).await)
+
+        // Concurrently, because an unreachable peer takes seconds.
+        let outcomes = join_all(syncs).await;
+        Ok(reporter.report(outcomes).await)
     }
 
     async fn sync_resource<'a>(&self, pass: &Pass<'_>, stored: Stored, decision: Decision<'a>) -> Outcome<'a> {
         let Decision { resource, verdict, .. } = decision;
-        let mut outcome = Outcome::new(resource, Ok(stored_in(pass.datacenter)));
-        let synced = async {
-            verdict?;
-            let mut side = Side::read(pass, resource, &stored).await?;
-            let is_written = match resource.kind {
-                Kind::PeeringDialer => side.dial().await?,
-                _ => side.accept().await.map_err(|problem| self.explain(pass, problem))?,
-            };
-            Ok((is_written, side.status()))
+        let synced = match verdict {
+            Ok(()) => self.sync_token(pass, resource, &stored).await,
+            Err(problem) => Err(problem),
         };
-        match synced.await {
-            Ok((is_written, token)) => {
+
+        let mut outcome = Outcome::new(resource, Ok(stored_in(pass.datacenter)));
+        match synced {
+            Ok(Synced { is_written, token }) => {
                 outcome.is_written = is_written;
                 outcome.token = Some(token);
             }
             Err(problem) => outcome.synced = Err(problem),
         }
+
+        // `stored` was read before the dial, so its state is that of the previous token.
         let is_redialled = outcome.is_written && resource.kind == Kind::PeeringDialer;
-        outcome.active =
-            Some(if stored.is_of(resource) && !is_redialled { stored } else { Stored::default() }.activity());
+        let peering = if stored.is_owned_by(resource) && !is_redialled { stored } else { Stored::default() };
+        outcome.active = Some(peering.activity());
+
         outcome
+    }
+
+    /// Generates an acceptor's token, or dials with a dialer's, unless that is done.
+    async fn sync_token(&self, pass: &Pass<'_>, resource: &Resource, stored: &Stored) -> Result<Synced, Problem> {
+        let mut side = Side::read(pass, resource, stored).await?;
+
+        let is_written = match resource.kind {
+            Kind::PeeringDialer => side.dial().await?,
+            _ => side.accept().await.map_err(|problem| self.explain(pass, problem))?,
+        };
+
+        Ok(Synced { is_written, token: side.status() })
     }
 
     /// Names the mesh gateway's trouble, if that is why the servers generate no token.
     fn explain(&self, pass: &Pass<'_>, problem: Problem) -> Problem {
-        let cause = match gateways::declarations(pass).gateways.iter().find(|it| it.kind == GatewayKind::Mesh) {
-            _ if problem.reason != Reason::ConsulAgentError => None,
+        if problem.reason != Reason::ConsulAgentError {
+            return problem;
+        }
+
+        let declared = gateways::declarations(pass).gateways;
+        let cause = match declared.iter().find(|gateway| gateway.kind == GatewayKind::Mesh) {
             None => Some("set spec.gateways.mesh of the ConsulDatacenter".to_owned()),
             Some(_) if !gateways::may_run(pass.datacenter) => Some("set the chart value gateways.enabled".to_owned()),
             Some(gateway) => self.survey.failure_of(&gateway.mesh_name),
         };
-        cause.map_or(problem, |cause| Problem::new(Reason::NoGateway, format!("no mesh gateway runs: {cause}")))
+
+        match cause {
+            Some(cause) => Problem::new(Reason::NoGateway, format!("no mesh gateway runs: {cause}")),
+            None => problem,
+        }
     }
 }
 
-impl Stored {
-    fn owner(&self) -> Option<(Kind, &str)> {
-        let (kind, id) = self.meta.get(OWNER)?.split_once(' ')?;
-        Some((*KINDS.iter().find(|it| it.name() == kind)?, id))
+/// Deletes each peering that a resource has created and no longer claims.
+async fn delete_orphans(pass: &Pass<'_>, peerings: &[Stored]) -> Result<(), ReconcileError> {
+    let Pass { snapshot, datacenter, servers, .. } = *pass;
+    for peering in peerings {
+        let Some((kind, id)) = peering.owner() else { continue };
+
+        let owner_state = snapshot.owner_state(datacenter, kind, id, &|resource| resource.name == peering.name);
+        if pass.may_delete(kind, id, owner_state).await? {
+            let user = pass.user_of_deletion(kind, id).await;
+            servers.delete(&format!("/v1/peering/{}", peering.name), &user.query(&[])).await?;
+            tracing::info!(peer = peering.name, owner = id, "deleted peering");
+        }
     }
 
-    fn is_of(&self, resource: &Resource) -> bool {
+    Ok(())
+}
+
+impl Stored {
+    /// The kind and the ID of the resource that has created it. `None` if a client of the HTTP API has.
+    fn owner(&self) -> Option<(Kind, &str)> {
+        let (kind_name, id) = self.meta.get(OWNER)?.split_once(' ')?;
+        let kind = KINDS.iter().find(|kind| kind.name() == kind_name)?;
+        Some((*kind, id))
+    }
+
+    fn is_owned_by(&self, resource: &Resource) -> bool {
         self.owner() == Some((resource.kind, &resource.id()))
     }
 
+    /// The `Active` condition.
     fn activity(&self) -> Result<(), Problem> {
         let message = match self.state.as_str() {
             "ACTIVE" => return Ok(()),
@@ -199,25 +260,31 @@ impl Stored {
 
 impl<'a> Side<'a> {
     async fn read(pass: &'a Pass<'a>, resource: &'a Resource, stored: &'a Stored) -> Result<Self, Problem> {
-        if !stored.name.is_empty() && !stored.is_of(resource) {
+        let exists = !stored.name.is_empty();
+        if exists && !stored.is_owned_by(resource) {
             let creator = stored.meta.get(OWNER).map_or("a client of the HTTP API", String::as_str);
             let message =
                 format!("{creator} has created the peering {:?}: delete that, or use another name", stored.name);
             return Err(Problem::new(Reason::Conflict, message));
         }
-        let version = resource.peering_version.as_deref().map_or(Ok(0), str::parse);
-        let version = version.map_err(|_| {
-            Problem::invalid(format!("metadata.annotations[{PEERING_VERSION}]: must be a whole number"))
-        })?;
-        let (name, key): (String, String) =
-            serde_json::from_str(resource.body().unwrap_or_default()).unwrap_or_default();
+
+        let Ok(version) = resource.peering_version.as_deref().map_or(Ok(0), str::parse) else {
+            return Err(Problem::invalid(format!("metadata.annotations[{PEERING_VERSION}]: must be a whole number")));
+        };
+
+        // `check` has written the body of every valid resource.
+        let secret_ref: SecretKeyRef = serde_json::from_str(resource.body().unwrap_or_default()).unwrap_or_default();
         let secrets = Api::namespaced(pass.reporter.client.clone(), &resource.namespace);
-        let secret = secrets.get_opt(&name).await.map_err(|error| secret_error(&name, &error))?;
-        Ok(Self { pass, resource, stored, version, secrets, name, key, secret })
+        let secret = secrets.get_opt(&secret_ref.name).await.map_err(|error| secret_error(&secret_ref.name, &error))?;
+
+        Ok(Self { pass, resource, stored, version, secrets, secret_ref, secret })
     }
 
+    /// The token in the Secret.
     fn token(&self) -> Option<&str> {
-        str::from_utf8(&self.secret.as_ref()?.data.as_ref()?.get(&self.key)?.0).ok().map(str::trim)
+        let data = self.secret.as_ref()?.data.as_ref()?;
+        let value = data.get(&self.secret_ref.key)?;
+        str::from_utf8(&value.0).ok().map(str::trim)
     }
 
     fn annotation(&self, key: &str) -> Option<&String> {
@@ -226,65 +293,94 @@ impl<'a> Side<'a> {
 
     /// Generates a token unless the Secret has the current one. Returns whether it did.
     async fn accept(&mut self) -> Result<bool, Problem> {
+        let SecretKeyRef { name, key } = &self.secret_ref;
+
+        // The owner's ID lacks its kind, so the digest excludes the Secret of an AclToken with the same name.
         let is_own = self.annotation(owned_secret::OWNER) == Some(&self.resource.id())
             && self.annotation(TOKEN_DIGEST).is_some();
         if self.secret.is_some() && !is_own {
-            let message =
-                format!("Secret {} belongs to someone else: delete it, or change spec.peer.secret.name", self.name);
+            let message = format!("Secret {name} belongs to someone else: delete it, or change spec.peer.secret.name");
             return Err(Problem::new(Reason::Conflict, message));
         }
-        let Stored { meta, state, .. } = self.stored;
-        let is_delivered = self.annotation(TOKEN_DIGEST) == Some(&digest(&json!([meta.get(TOKEN), self.token()])));
-        let is_latest = meta.get(VERSION).and_then(|version| version.parse().ok()) >= Some(self.version);
-        if is_delivered && is_latest && state != "TERMINATED" {
+
+        if self.has_current_token() {
             return Ok(false);
         }
+
         let token_id = SystemRng.uuid();
         let response = self.post("/v1/peering/token", &token_id, "").await?;
-        let value = response["PeeringToken"].as_str().unwrap_or_default();
-        let id = format!("{}/{}", self.resource.namespace, self.name);
-        let content =
-            Content { id: &id, key: &self.key, value, annotation: (TOKEN_DIGEST, digest(&json!([token_id, value]))) };
+        let token = response["PeeringToken"].as_str().unwrap_or_default();
+
+        let id = format!("{}/{name}", self.resource.namespace);
+        let annotation = (TOKEN_DIGEST, token_digest(Some(&token_id), Some(token)));
+        let content = Content { id: &id, key, value: token, annotation };
         let written = owned_secret::write(&self.secrets, self.resource, content, self.secret.as_ref()).await;
-        self.secret = Some(written.map_err(|error| secret_error(&self.name, &error))?);
+        self.secret = Some(written.map_err(|error| secret_error(name, &error))?);
+
         Ok(true)
+    }
+
+    /// Whether the Secret has the acceptor's latest token, and the peer has not deleted the peering.
+    fn has_current_token(&self) -> bool {
+        let Stored { meta, state, .. } = self.stored;
+        let expected_digest = token_digest(meta.get(TOKEN).map(String::as_str), self.token());
+        let is_delivered = self.annotation(TOKEN_DIGEST) == Some(&expected_digest);
+        let is_latest = meta.get(VERSION).and_then(|version| version.parse().ok()) >= Some(self.version);
+
+        is_delivered && is_latest && state != "TERMINATED"
     }
 
     /// Dials with the Secret's token unless the peering comes from it. Returns whether it did.
     async fn dial(&self) -> Result<bool, Problem> {
         let Some(token) = self.token() else {
-            let message = format!(
-                "there is no Secret {} with the key {:?}: copy it from the acceptor's cluster",
-                self.name, self.key
-            );
+            let SecretKeyRef { name, key } = &self.secret_ref;
+            let message =
+                format!("there is no Secret {name} with the key {key:?}: copy it from the acceptor's cluster");
             return Err(Problem::new(Reason::SecretError, message));
         };
+
         let token_id = digest(&json!(token));
         if self.stored.meta.get(TOKEN) == Some(&token_id) {
             return Ok(false);
         }
-        self.post("/v1/peering/establish", &token_id, token).await.map(|_| true)
+
+        self.post("/v1/peering/establish", &token_id, token).await?;
+        Ok(true)
     }
 
+    /// Creates or updates the peering, with the resource and the token's ID in its meta.
     async fn post(&self, path: &str, token_id: &str, token: &str) -> Result<Value, Problem> {
         let owner = format!("{} {}", self.resource.kind.name(), self.resource.id());
         let meta = json!({ OWNER: owner, TOKEN: token_id, VERSION: self.version.to_string() });
         let body = json!({ "PeerName": self.resource.name, "Meta": meta, "PeeringToken": token });
+
         let user = self.pass.user_of_write(&[self.resource]).await;
         let query = user.query(&[]);
         let request =
             Request { method: Method::POST, wait: DIAL_LIMIT, ..Request::put(path, &query, body.to_string()) };
-        let response = self.pass.servers.send(request).await.and_then(|it| crate::servers::decode(path, &it.body));
-        response.map_err(|error| match error {
-            ServerError::Refused { message, .. } => Problem::new(Reason::ConsulAgentError, message),
-            error => Problem::new(Reason::ConsulAgentError, error.to_string()),
-        })
+
+        let response = self.pass.servers.send(request).await.map_err(server_error)?;
+        decode(path, &response.body).map_err(server_error)
     }
 
     fn status(&self) -> TokenStatus {
+        let SecretKeyRef { name, key } = &self.secret_ref;
         let version = self.secret.as_ref().and_then(ResourceExt::resource_version).unwrap_or_default();
-        let secret = json!({ "name": self.name, "key": self.key, "backend": "kubernetes", "resourceVersion": version });
+        let secret = json!({ "name": name, "key": key, "backend": "kubernetes", "resourceVersion": version });
+
         TokenStatus { secret: Some(secret), latest_peering_version: Some(self.version) }
+    }
+}
+
+/// The value of [`TOKEN_DIGEST`].
+fn token_digest(token_id: Option<&str>, token: Option<&str>) -> String {
+    digest(&json!([token_id, token]))
+}
+
+fn server_error(error: ServerError) -> Problem {
+    match error {
+        ServerError::Refused { message, .. } => Problem::new(Reason::ConsulAgentError, message),
+        error => Problem::new(Reason::ConsulAgentError, error.to_string()),
     }
 }
 

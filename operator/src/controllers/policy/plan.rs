@@ -152,7 +152,7 @@ impl Stored {
             modify_index: entry["ModifyIndex"].as_u64().unwrap_or_default(),
             source: meta(SOURCE_DATACENTER),
             owner: meta(OWNER),
-            cost: Cost::of(kind, body.as_deref().unwrap_or_default()),
+            cost: Cost::estimate(kind, body.as_deref().unwrap_or_default()),
             body,
             is_http: matches!(entry["Protocol"].as_str(), Some("http" | "http2" | "grpc")),
             is_audited: stripped.is_some(),

@@ -267,7 +267,7 @@ fn read_spec(
     let desired = desired.map(|desired| {
         let body = super::peer_sources::add(&target, desired.body.clone(), &desired.peer_sources).unwrap_or_default();
         Desired {
-            cost: Cost::of(kind, &body),
+            cost: Cost::estimate(kind, &body),
             references: references::find(kind, &body, desired.needs_mesh),
             ..desired
         }

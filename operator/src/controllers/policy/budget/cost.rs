@@ -25,19 +25,14 @@ pub(crate) struct Cost {
 
 impl Cost {
     /// Estimates the normalized entry `body`.
-    pub(crate) fn of(kind: Kind, body: &str) -> Self {
-        let length = body.len() as u64;
-        let parsed = || body.parse::<Value>().unwrap_or_default();
-        let beyond_json = match kind {
-            // Only the servers and the namespace's own sidecars hold them.
-            Kind::ServiceIntentions => return Self { bytes: length, targets: Vec::new() },
-            Kind::ServiceRouter => router(&parsed()),
-            Kind::ServiceSplitter => splitter(&parsed()),
-            Kind::ServiceResolver => resolver(&parsed()),
-            _ => Self::default(),
-        };
-
-        Self { bytes: BYTES_PER_JSON_BYTE * length + beyond_json.bytes, targets: beyond_json.targets }
+    pub(crate) fn estimate(kind: Kind, body: &str) -> Self {
+        match kind {
+            Kind::ServiceIntentions => intentions_cost(body),
+            Kind::ServiceRouter => router_cost(body),
+            Kind::ServiceSplitter => splitter_cost(body),
+            Kind::ServiceResolver => resolver_cost(body),
+            _ => Self { bytes: json_bytes(body), targets: Vec::new() },
+        }
     }
 
     /// Whether `successor` costs no more than this, in any chain.
@@ -46,33 +41,57 @@ impl Cost {
     }
 }
 
-fn router(entry: &Value) -> Cost {
-    let mut bytes = 0;
+/// Only the servers and the namespace's own sidecars hold intentions, so they count by their length alone.
+fn intentions_cost(body: &str) -> Cost {
+    Cost { bytes: body.len() as u64, targets: Vec::new() }
+}
+
+/// A router costs its compiled regular expressions, and leads to the destination of each route.
+fn router_cost(body: &str) -> Cost {
+    let entry = parse(body);
+
+    let mut bytes = json_bytes(body);
     for route in items(&entry["Routes"]) {
         let http = &route["Match"]["HTTP"];
-        let of_fields = items(&http["Header"]).chain(items(&http["QueryParam"])).map(|field| &field["Regex"]);
-        for pattern in of_fields.chain([&http["PathRegex"]]).filter_map(non_empty) {
+        let field_patterns = items(&http["Header"]).chain(items(&http["QueryParam"])).map(|field| &field["Regex"]);
+        for pattern in field_patterns.chain([&http["PathRegex"]]).filter_map(non_empty) {
             bytes += regex_memory(pattern) as u64;
         }
     }
 
     // The default route leads to the service itself.
     let destinations = items(&entry["Routes"]).map(|route| &route["Destination"]).chain([&Value::Null]);
-    Cost { bytes, targets: targets(entry, destinations) }
+    Cost { bytes, targets: targets(&entry, destinations) }
 }
 
-fn splitter(entry: &Value) -> Cost {
-    Cost { bytes: 0, targets: targets(entry, items(&entry["Splits"])) }
+/// A splitter leads to the service of each split.
+fn splitter_cost(body: &str) -> Cost {
+    let entry = parse(body);
+
+    Cost { bytes: json_bytes(body), targets: targets(&entry, items(&entry["Splits"])) }
 }
 
-fn resolver(entry: &Value) -> Cost {
+/// A resolver costs its own target and those of its longest failover, and leads to its redirect.
+fn resolver_cost(body: &str) -> Cost {
+    let entry = parse(body);
+
     let failovers = entry["Failover"].as_object().into_iter().flat_map(|by_subset| by_subset.values());
     let count_targets = |failover: &Value| items(&failover["Targets"]).chain(items(&failover["Datacenters"])).count();
     let failover_targets = failovers.map(|failover| count_targets(failover).max(1)).max().unwrap_or(0) as u64;
-    let bytes = (1 + failover_targets) * (TARGET_BYTES + hash_table_bytes(&entry["LoadBalancer"]));
+    let bytes_per_target = TARGET_BYTES + hash_table_bytes(&entry["LoadBalancer"]);
+    let bytes = json_bytes(body) + (1 + failover_targets) * bytes_per_target;
 
     let redirect = entry.get("Redirect").filter(|redirect| redirect.is_object());
-    Cost { bytes, targets: targets(entry, redirect.into_iter()) }
+    Cost { bytes, targets: targets(&entry, redirect.into_iter()) }
+}
+
+fn json_bytes(body: &str) -> u64 {
+    BYTES_PER_JSON_BYTE * body.len() as u64
+}
+
+/// An entry that stores nothing has an empty body, which yields `Null`.
+fn parse(body: &str) -> Value {
+    body.parse().unwrap_or_default()
 }
 
 /// The service of each distinct subset among `references`.
