@@ -41,7 +41,7 @@ pub(crate) enum ReconcileError {
     Servers(#[from] ServerError),
 }
 
-/// Runs all controllers for one tenure. `caches`, `policy` and `authors` are the replica's. Never returns.
+/// Runs all controllers for one leadership term. `caches`, `policy` and `authors` are the replica's. Never returns.
 pub(crate) async fn run(
     client: Client,
     settings: Arc<OperatorSettings>,
@@ -49,12 +49,20 @@ pub(crate) async fn run(
     policy: policy::Watches,
     authors: Authors,
 ) {
-    let (caches, events) = (caches.for_tenure(), Events::new(client.clone(), &settings.pod_name));
-    let (connector, backups): (Arc<dyn Connector>, _) = (Arc::new(Https), backup::Watches::default());
+    let caches = caches.for_tenure();
+    let events = Events::new(client.clone(), &settings.pod_name);
+    let connector: Arc<dyn Connector> = Arc::new(Https);
+
+    let backups = backup::Watches::default();
+    let backup_context = backup::Context {
+        client: client.clone(),
+        image: settings.image.clone(),
+        events: events.clone(),
+        clock: Arc::new(SystemClock),
+    };
+
     let controller = datacenter::controller(&client);
     let datacenters = controller.store();
-    let (image, clock) = (settings.image.clone(), Arc::new(SystemClock));
-    let backup_context = backup::Context { client: client.clone(), image, events: events.clone(), clock };
     let context = datacenter::Context {
         client: client.clone(),
         settings: settings.clone(),
@@ -70,6 +78,7 @@ pub(crate) async fn run(
         namespaces: caches.namespaces.clone(),
     };
     let lookup = lookup::Lookup::new(client.clone(), connector.clone(), caches.datacenters.clone());
+
     // Boxed, because an unoptimised build copies these large futures on the stack.
     tokio::select! {
         () = Box::pin(caches.watch_datacenters(client.clone())) => {}

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::Pass;
 use super::build::{self, Desired, MAY_BOOTSTRAP, Object, RetainedSecret};
+use super::reconcile_cache::LastApplied;
 use crate::k8s::digest::digest;
 use crate::k8s::error::ApiError;
 use crate::k8s::json::typed;
@@ -17,7 +18,7 @@ use crate::k8s::names::FIELD_MANAGER;
 
 /// Field manager for the data of retained Secrets. It differs from the manager that applies, so applying such a
 /// Secret without data does not remove the data.
-const KEY_MAKER: &str = "lictor-operator-keys";
+const KEYS_MANAGER: &str = "lictor-operator-keys";
 
 /// The result of applying the desired resources.
 #[derive(Clone, Debug)]
@@ -33,58 +34,77 @@ pub(super) struct Applied {
 /// Applies all resources, Secrets first: a server must not start before its permanent keys are stored.
 pub(super) async fn apply(pass: &Pass<'_>, desired: &Desired) -> Result<Applied, ApiError> {
     let Desired { retained_secrets, objects, services, stateful_set } = desired;
+
     // Beside a certificate of the lost CA, the new CA would look like a saved copy that overwrote the live one.
     if pass.observed.keys.server_ca.is_none() && pass.observed.keys.server_tls.is_some() {
         let name = pass.names.server_tls();
         let deleted = pass.api::<Secret>().delete(&name, &DeleteParams::default()).await;
         deleted.map_err(ApiError::of("delete Secret", &name))?;
     }
+
     for secret in retained_secrets {
         put_retained(pass, secret).await?;
     }
     for object in objects {
         put(pass, object).await?;
     }
+
     prune_services(pass, services).await?;
-    let (mut dns_address, mut taken_alias) = (None, None);
+    let mut dns_address = None;
+    let mut taken_alias = None;
     for service in services {
-        if is_foreign_alias(pass, &service.name_any()).await? {
-            taken_alias = Some(service.name_any());
+        let name = service.name_any();
+        if is_foreign_alias(pass, &name).await? {
+            taken_alias = Some(name);
             continue;
         }
+
         let applied = put(pass, &Object::of(service)).await?;
-        if service.name_any() == pass.names.dns() {
+        if name == pass.names.dns() {
             dns_address = applied.data["spec"]["clusterIP"].as_str().map(str::to_owned);
         }
     }
-    let stateful_set = typed(&json!(put(pass, stateful_set).await?))
+
+    let applied = put(pass, stateful_set).await?;
+    let stateful_set = typed(&json!(applied))
         .map_err(|error| ApiError::of("decode StatefulSet", &stateful_set.name)(kube::Error::SerdeError(error)))?;
+
     Ok(Applied { stateful_set, dns_address, taken_alias })
 }
 
 /// Takes the servers' permission to bootstrap away, and changes nothing else. A reconcile that applies no objects still
 /// reports the new state, which the loss of all volumes must then not replace.
 pub(super) async fn forbid_bootstrap(pass: &Pass<'_>) -> Result<(), ApiError> {
-    let (config_maps, name, params) = (pass.api::<ConfigMap>(), pass.names.server_config(), PatchParams::default());
+    let params = PatchParams::default();
+
+    let config_maps = pass.api::<ConfigMap>();
+    let name = pass.names.server_config();
     let stored = config_maps.get_opt(&name).await.map_err(ApiError::of("read ConfigMap", &name))?;
     let config = stored.and_then(|stored| serde_json::from_str::<Value>(stored.data?.get("server.json")?).ok());
-    if let Some(mut config) = config.filter(|config| config["bootstrap_expect"].as_u64() > Some(0)) {
+    if let Some(mut config) = config
+        && config["bootstrap_expect"].as_u64() > Some(0)
+    {
         config["bootstrap_expect"] = json!(0);
         let patch = Patch::Merge(json!({ "data": { "server.json": format!("{config:#}\n") } }));
         config_maps.patch(&name, &params, &patch).await.map_err(ApiError::of("update ConfigMap", &name))?;
     }
+
     if build::allows_bootstrap(&pass.observed) == Some(true) {
-        let (name, patch) = (pass.names.server(), json!({ "metadata": { "annotations": { MAY_BOOTSTRAP: "false" } } }));
+        let name = pass.names.server();
+        let patch = json!({ "metadata": { "annotations": { MAY_BOOTSTRAP: "false" } } });
         let patched = pass.api::<StatefulSet>().patch(&name, &params, &Patch::Merge(patch)).await;
         patched.map_err(ApiError::of("annotate StatefulSet", &name))?;
     }
+
     Ok(())
 }
 
 /// Writes new or changed data, unless the Secret has changed since it was read. Then applies the metadata.
 async fn put_retained(pass: &Pass<'_>, secret: &RetainedSecret) -> Result<(), ApiError> {
     let RetainedSecret { metadata, data, stored } = secret;
-    let (name, field_manager) = (metadata.name.clone().unwrap_or_default(), Some(KEY_MAKER.to_owned()));
+    let name = metadata.name.clone().unwrap_or_default();
+    let field_manager = Some(KEYS_MANAGER.to_owned());
+
     match (data, stored) {
         (None, _) => {}
         (Some(data), None) => {
@@ -92,20 +112,26 @@ async fn put_retained(pass: &Pass<'_>, secret: &RetainedSecret) -> Result<(), Ap
             secret.metadata.name = Some(name.clone());
             // Without them, the next reconcile would take the Secret for that of an earlier datacenter.
             secret.metadata.annotations.clone_from(&metadata.annotations);
+
             let params = PostParams { field_manager, ..PostParams::default() };
             pass.api::<Secret>().create(&params, &secret).await.map_err(ApiError::of("create Secret", &name))?;
         }
         (Some(data), Some(stored)) => {
             let mut patch = json!({ "metadata": { "resourceVersion": stored.resource_version }, "data": data });
+            // A merge patch removes a key only if it is null.
             for key in stored.data.keys().filter(|key| !data.contains_key(*key)) {
                 patch["data"][key] = Value::Null;
             }
+
             let params = PatchParams { field_manager, ..PatchParams::default() };
             let patched = pass.api::<Secret>().patch(&name, &params, &Patch::Merge(patch)).await;
             patched.map_err(ApiError::of("update Secret", &name))?;
         }
     }
-    put(pass, &Object::of(&Secret { metadata: metadata.clone(), ..Secret::default() })).await.map(drop)
+
+    let without_data = Secret { metadata: metadata.clone(), ..Secret::default() };
+    put(pass, &Object::of(&without_data)).await?;
+    Ok(())
 }
 
 /// An alias such as `consul-server` may still belong to the installation that this one replaces.
@@ -113,6 +139,7 @@ async fn is_foreign_alias(pass: &Pass<'_>, name: &String) -> Result<bool, ApiErr
     if !pass.datacenter.spec.expose.aliases.contains(name) {
         return Ok(false);
     }
+
     let stored = pass.api::<Service>().get_opt(name).await.map_err(ApiError::of("read Service", name))?;
     Ok(stored.is_some_and(|service| !pass.owns(&service.metadata)))
 }
@@ -120,35 +147,46 @@ async fn is_foreign_alias(pass: &Pass<'_>, name: &String) -> Result<bool, ApiErr
 /// Applies `object` unless it is up to date, and returns it as stored.
 pub(super) async fn put(pass: &Pass<'_>, Object { resource, name, body }: &Object) -> Result<DynamicObject, ApiError> {
     let objects = Api::<DynamicObject>::namespaced_with(pass.context.client.clone(), &pass.names.namespace, resource);
-    let (key, digest) = (format!("{} {name}", resource.kind), digest(body));
+    let key = format!("{} {name}", resource.kind);
+    let digest = digest(body);
+
+    // The digest shows that the desired object is unchanged, and the resource version that the stored one is.
     let last = pass.context.cache.with(pass.datacenter, |entry| entry.applied.get(&key).cloned());
-    if let Some((_, version)) = last.filter(|(applied, _)| *applied == digest)
+    if let Some(last) = last
+        && last.digest == digest
         && let Some(stored) = objects.get_opt(name).await.map_err(ApiError::of("read", &key))?
-        && stored.resource_version() == version
+        && stored.resource_version() == last.resource_version
     {
         return Ok(stored);
     }
+
     let params = PatchParams::apply(FIELD_MANAGER).force();
     let stored = objects.patch(name, &params, &Patch::Apply(body)).await.map_err(ApiError::of("apply", &key))?;
-    pass.context.cache.with(pass.datacenter, |entry| entry.applied.insert(key, (digest, stored.resource_version())));
+
+    let applied = LastApplied { digest, resource_version: stored.resource_version() };
+    pass.context.cache.with(pass.datacenter, |entry| entry.applied.insert(key, applied));
     Ok(stored)
 }
 
 /// Deletes the datacenter's Services that are no longer desired, or that need another cluster IP, which is immutable.
 async fn prune_services(pass: &Pass<'_>, desired: &[Service]) -> Result<(), ApiError> {
     let services = pass.api::<Service>();
-    let stored = services.list(&ListParams::default().labels(&pass.names.selector_text())).await;
-    let address = |service: &Service| service.spec.as_ref().and_then(|spec| spec.cluster_ip.clone());
-    for service in stored.map_err(ApiError::of("list the Services of", &pass.names.name))? {
+    let selected = ListParams::default().labels(&pass.names.selector_text());
+    let observed = services.list(&selected).await.map_err(ApiError::of("list the Services of", &pass.names.name))?;
+
+    let cluster_ip = |service: &Service| service.spec.as_ref().and_then(|spec| spec.cluster_ip.clone());
+    for service in observed {
         let name = service.name_any();
         let fits = |desired: &Service| {
-            desired.name_any() == name && address(desired).is_none_or(|fixed| Some(fixed) == address(&service))
+            desired.name_any() == name && cluster_ip(desired).is_none_or(|fixed| Some(fixed) == cluster_ip(&service))
         };
+
         if pass.owns(&service.metadata) && !desired.iter().any(fits) {
             let deleted = services.delete(&name, &same_uid(service.uid())).await;
             deleted.map_err(ApiError::of("delete Service", &name))?;
         }
     }
+
     Ok(())
 }
 

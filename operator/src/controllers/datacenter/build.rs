@@ -100,7 +100,9 @@ pub(crate) fn check(
     datacenter: &ConsulDatacenter,
     settings: &OperatorSettings,
 ) -> Result<Vec<String>, ValidationError> {
+    // Building the template is what validates `podTemplate`.
     stateful_set::template(datacenter, settings, String::new())?;
+
     let Some(extra) = &datacenter.spec.servers.extra_config else { return Ok(Vec::new()) };
     let is_federated = datacenter.spec.federation.is_enabled() || wan::has_config(datacenter);
     extra_config::check(extra, &config::settings(datacenter), is_federated).map_err(ValidationError::InvalidConfig)
@@ -116,39 +118,59 @@ pub(super) fn build(
     bootstrap: Bootstrap<'_>,
 ) -> Result<Desired, ValidationError> {
     let names = Names::new(datacenter);
+
     let mut retained_secrets = vec![
         retained_secret(datacenter, names.server_ca(), &keys.server_ca, &observed.keys.server_ca),
         retained_secret(datacenter, names.seal_key(), &keys.seal_key, &observed.keys.seal_key),
         retained_secret(datacenter, names.bootstrap_token(), &keys.bootstrap_token, &observed.keys.bootstrap_token),
     ];
-    let regenerated: Vec<_> =
-        retained_secrets.iter_mut().filter_map(|it| mark(it, bootstrap.record, observed)).collect();
+    let mut regenerated = Vec::new();
+    for secret in &mut retained_secrets {
+        if let Some(regeneration) = annotate(secret, bootstrap.record, observed) {
+            regenerated.push(regeneration);
+        }
+    }
     retained_secrets.extend(wan::secret(datacenter, &keys.federation, &observed.keys.wan_state));
-    let mut server_tls = owned_secret(datacenter, names.server_tls(), &keys.server_tls.data);
-    let annotations = keys.server_tls.annotations.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
-    server_tls.annotations_mut().extend(annotations);
+
     let account = ServiceAccount { metadata: owned_metadata(datacenter, names.server()), ..ServiceAccount::default() };
     let mut objects = vec![
-        Object::of(&server_tls),
+        Object::of(&server_tls_secret(datacenter, &names, keys)),
         Object::of(&account),
         Object::of(&config::server(datacenter, size.servers, bootstrap.is_allowed)),
         Object::of(&config::login(datacenter)),
         Object::of(&policies::disruption_budget(datacenter)),
         Object::of(&wan::admit_peers(datacenter, &keys.federation, policies::network_policy(datacenter))),
     ];
-    let tokens =
-        [("dns", names.dns_token(), &keys.dns_token), ("agent", agent_token_secret(&names), &keys.agent_token)];
-    for (kind, name, token) in tokens {
-        let Some(token) = token else { continue };
-        let configuration = json!({ "acl": { "tokens": { kind: token } } }).to_string();
-        let data = keys::secret([("token", token.as_str()), (&format!("{kind}.json"), configuration.as_str())]);
-        objects.push(Object::of(&owned_secret(datacenter, name, &data)));
+    if let Some(token) = &keys.dns_token {
+        objects.push(Object::of(&token_secret(datacenter, names.dns_token(), "dns", token)));
     }
-    let template = stateful_set::template(datacenter, settings, config::digest(datacenter, keys, &regenerated))?;
+    if let Some(token) = &keys.agent_token {
+        objects.push(Object::of(&token_secret(datacenter, agent_token_secret(&names), "agent", token)));
+    }
+
+    // The digest is in the pod template, so a change of it starts a rolling update.
+    let digest = config::digest(datacenter, keys, &regenerated);
+    let template = stateful_set::template(datacenter, settings, digest)?;
     let mut stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, observed.stateful_set.as_ref());
     stateful_set::restart_to_bootstrap(&mut stateful_set, observed, bootstrap);
+
     let services = [network::services(datacenter), wan::services(datacenter, size.servers)].concat();
+
     Ok(Desired { retained_secrets, objects, services, stateful_set: Object::of(&stateful_set) })
+}
+
+fn server_tls_secret(datacenter: &ConsulDatacenter, names: &Names, keys: &Keys) -> Secret {
+    let mut secret = owned_secret(datacenter, names.server_tls(), &keys.server_tls.data);
+    let annotations = keys.server_tls.annotations.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
+    secret.annotations_mut().extend(annotations);
+    secret
+}
+
+/// A Secret with `token`, and with a configuration file that makes it the servers' `acl.tokens.<kind>`.
+fn token_secret(datacenter: &ConsulDatacenter, name: String, kind: &str, token: &str) -> Secret {
+    let configuration = json!({ "acl": { "tokens": { kind: token } } }).to_string();
+    let data = keys::secret([("token", token), (&format!("{kind}.json"), configuration.as_str())]);
+    owned_secret(datacenter, name, &data)
 }
 
 /// The Secret with the servers' agent token.
@@ -157,14 +179,19 @@ pub(super) fn agent_token_secret(names: &Names) -> String {
 }
 
 /// Annotates a Secret with the record. Returns a value that is unique to its regeneration, if it replaces a lost one.
-fn mark(secret: &mut RetainedSecret, record: &Record, observed: &Observed) -> Option<String> {
+fn annotate(secret: &mut RetainedSecret, record: &Record, observed: &Observed) -> Option<String> {
     let regenerated = match &secret.stored {
         Some(stored) => stored.annotations.get(REGENERATED).cloned(),
+        // Only servers that exist already have a digest, so a first Secret gets no value.
         None => config_digest(observed).map(str::to_owned),
     };
+
     let annotations = secret.metadata.annotations.get_or_insert_default();
     annotations.insert(RECORD.to_owned(), record.value());
-    annotations.extend(regenerated.clone().map(|value| (REGENERATED.to_owned(), value)));
+    if let Some(value) = &regenerated {
+        annotations.insert(REGENERATED.to_owned(), value.clone());
+    }
+
     regenerated
 }
 

@@ -14,7 +14,7 @@ use super::conditions::Condition;
 use super::flow::Flow;
 use super::keys::KeysError;
 use super::server_ca::{Ca, CaState, Origin, Progress, normalized};
-use super::status::Outcome;
+use super::status::{Blocker, Outcome};
 use super::{Error, Pass, apply, build, certificate, confirmation, federation};
 use crate::k8s::error::ApiError;
 use crate::k8s::names::INJECTED_LABEL;
@@ -38,7 +38,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<
     let mut stored = stored.map_err(|key| KeysError::Incomplete { secret: secret.clone(), key })?;
     if let Some(Err(why)) = stored.as_mut().map(|ca_state| check_is_live(pass, ca_state)) {
         outcome.conditions.push(Condition::new("TLSReady", false, "CaMismatch", &why));
-        outcome.blocker = Some(("CaMismatch", why));
+        outcome.blocker = Some(Blocker { reason: "CaMismatch", message: why });
         return Ok(Flow::Stop { reason: "the servers use another CA" });
     }
     let in_secret = |source| KeysError::Ca { secret: secret.clone(), source };
@@ -50,7 +50,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<
     let ca_state = match (stored, given) {
         (None, Ok(given)) => CaState::create(spec, given, pass.now).map_err(in_secret)?,
         (None, Err(why)) => {
-            outcome.blocker = Some(("CaUnusable", why));
+            outcome.blocker = Some(Blocker { reason: "CaUnusable", message: why });
             outcome.conditions.extend(unusable);
             return Ok(Flow::Stop { reason: "there is no usable server CA" });
         }

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition as StoredConditio
 use lictor_crds::v1alpha1::{ConsulDatacenter, ConsulDatacenterStatus, StatePhase};
 
 use super::features::TOO_OLD;
-use super::status::Outcome;
+use super::status::{Blocker, Outcome};
 use super::validate::ValidationError;
 use crate::k8s::time::whole_second;
 
@@ -31,11 +31,18 @@ impl Condition {
 
     /// Builds the condition, keeping the previous transition time if its status is unchanged.
     pub(super) fn stamped(self, datacenter: &ConsulDatacenter, now: SystemTime) -> StoredCondition {
-        let status = self.holds.map_or("Unknown", |holds| if holds { "True" } else { "False" });
+        let status = match self.holds {
+            Some(true) => "True",
+            Some(false) => "False",
+            None => "Unknown",
+        };
+        let last_transition_time = match previous(datacenter, self.type_) {
+            Some(previous) if previous.status == status => previous.last_transition_time.clone(),
+            _ => Time(whole_second(now)),
+        };
+
         StoredCondition {
-            last_transition_time: previous(datacenter, self.type_)
-                .filter(|before| before.status == status)
-                .map_or_else(|| Time(whole_second(now)), |before| before.last_transition_time.clone()),
+            last_transition_time,
             message: self.message,
             observed_generation: datacenter.metadata.generation,
             reason: self.reason.to_owned(),
@@ -56,81 +63,128 @@ pub(super) fn summary(
     status: &ConsulDatacenterStatus,
     outcome: &Outcome,
 ) -> Vec<Condition> {
-    let stall =
-        outcome.validation_error.as_ref().filter(|validation_error| **validation_error != ValidationError::Paused);
-    let ready = match stall {
-        Some(validation_error) => {
-            Condition::new("Ready", false, validation_error.reason(), validation_error.to_string())
-        }
-        None if datacenter.spec.hibernate => Condition::new("Ready", false, "Hibernated", "spec.hibernate is set"),
-        None => ready(datacenter, status, outcome),
-    };
-    let hibernated = match (datacenter.spec.hibernate, status.replicas) {
-        (true, 0) => Condition::new("Hibernated", true, "Asked", "all servers have stopped"),
-        (true, _) => Condition::new("Hibernated", false, "Hibernating", "the servers are stopping"),
-        (false, _) => Condition::new("Hibernated", false, "Awake", "spec.hibernate is not set"),
-    };
-    let operation = outcome
-        .conditions
-        .iter()
-        .find(|condition| condition.holds == Some(false) && IN_PROGRESS.contains(&condition.reason));
-    let reconciling = match (&outcome.validation_error, &outcome.blocker, operation) {
-        (Some(validation_error), ..) => {
-            Condition::new("Reconciling", false, validation_error.reason(), validation_error.to_string())
-        }
-        (None, Some((reason, message)), _) => Condition::new("Reconciling", true, reason, message),
-        _ if hibernated.holds == Some(true) => Condition::new("Reconciling", false, "Hibernated", &hibernated.message),
-        (.., Some(operation)) => Condition::new("Reconciling", true, "Progressing", &operation.message),
-        _ if ready.holds == Some(true) || ready.reason == TOO_OLD => {
-            Condition::new("Reconciling", false, "Settled", "all resources are up to date")
-        }
-        _ => Condition::new("Reconciling", true, "Progressing", counted(datacenter, status)),
-    };
-    let stalled = match stall {
-        Some(validation_error) => {
-            Condition::new("Stalled", true, validation_error.reason(), validation_error.to_string())
-        }
-        None => Condition::new("Stalled", false, "NotStalled", ""),
-    };
-    let leader = match &status.leader {
-        Some(leader) => Condition::new("LeaderElected", true, "Elected", format!("{leader} is the leader")),
-        None if outcome.is_unobserved => not_observed("LeaderElected"),
-        None => {
-            Condition::new("LeaderElected", false, "NoLeader", format!("no server reports a leader{}", outcome.cause()))
-        }
-    };
-    let paused = datacenter.spec.paused;
-    let paused = Condition::new("Paused", paused, if paused { "Asked" } else { "NotAsked" }, "");
-    vec![ready, reconciling, stalled, quorum(datacenter, status, outcome), leader, hibernated, paused]
+    let ready = ready(datacenter, status, outcome);
+    let hibernated = hibernated(datacenter, status);
+    let reconciling = reconciling(datacenter, status, outcome, &ready, &hibernated);
+
+    vec![
+        ready,
+        reconciling,
+        stalled(outcome),
+        quorum_healthy(datacenter, status, outcome),
+        leader_elected(status, outcome),
+        hibernated,
+        paused(datacenter),
+    ]
+}
+
+/// The error that a user must fix. A user has set `spec.paused` on purpose, so that is none.
+fn stall(outcome: &Outcome) -> Option<&ValidationError> {
+    outcome.validation_error.as_ref().filter(|error| **error != ValidationError::Paused)
 }
 
 fn ready(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome: &Outcome) -> Condition {
-    let (desired, counted) = (datacenter.spec.servers.replicas, counted(datacenter, status));
-    let quorum = status.quorum.clone().unwrap_or_default();
+    if let Some(error) = stall(outcome) {
+        return Condition::new("Ready", false, error.reason(), error.to_string());
+    }
+    if datacenter.spec.hibernate {
+        return Condition::new("Ready", false, "Hibernated", "spec.hibernate is set");
+    }
     if let Some(advice) = &outcome.full_volumes {
         return Condition::new("Ready", false, "VolumeFull", advice);
     }
     if outcome.is_unobserved {
         return Condition { holds: Some(false), ..not_observed("Ready") };
     }
+
+    let ready_servers = ready_servers(datacenter, status);
     let cause = outcome.cause();
     if status.leader.is_none() {
-        return Condition::new("Ready", false, "NoLeader", format!("{counted}; no leader elected{cause}"));
+        return Condition::new("Ready", false, "NoLeader", format!("{ready_servers}; no leader elected{cause}"));
     }
+
     // Logins and the other controllers follow the stored status, which this reconcile is only about to change.
     if !datacenter.has_its_state() {
         return Condition::new("Ready", false, "Restoring", "the servers have their state, and are about to serve it");
     }
-    let is_current = outcome.is_rolled_out() || outcome.awaits_approval && status.ready_replicas == desired;
+
+    let desired = datacenter.spec.servers.replicas;
+    let quorum = status.quorum.clone().unwrap_or_default();
+    let is_current = outcome.is_rolled_out() || (outcome.awaits_approval && status.ready_replicas == desired);
     if !is_current || quorum.voters != desired || quorum.healthy != desired {
-        let message = format!("{counted}; {} of {desired} are healthy voters{cause}", quorum.healthy);
+        let message = format!("{ready_servers}; {} of {desired} are healthy voters{cause}", quorum.healthy);
         return Condition::new("Ready", false, "ServersMissing", message);
     }
-    let ready = || Condition::new("Ready", true, "AllServersVote", format!("{counted} and voting"));
-    outcome.too_old.clone().unwrap_or_else(ready)
+
+    match &outcome.too_old {
+        Some(too_old) => too_old.clone(),
+        None => Condition::new("Ready", true, "AllServersVote", format!("{ready_servers} and voting")),
+    }
 }
 
-fn counted(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus) -> String {
+/// Whether the operator is still working towards the spec.
+fn reconciling(
+    datacenter: &ConsulDatacenter,
+    status: &ConsulDatacenterStatus,
+    outcome: &Outcome,
+    ready: &Condition,
+    hibernated: &Condition,
+) -> Condition {
+    if let Some(error) = &outcome.validation_error {
+        return Condition::new("Reconciling", false, error.reason(), error.to_string());
+    }
+    if let Some(Blocker { reason, message }) = &outcome.blocker {
+        return Condition::new("Reconciling", true, reason, message);
+    }
+    if hibernated.holds == Some(true) {
+        return Condition::new("Reconciling", false, "Hibernated", &hibernated.message);
+    }
+
+    let is_in_progress =
+        |condition: &&Condition| condition.holds == Some(false) && IN_PROGRESS.contains(&condition.reason);
+    if let Some(operation) = outcome.conditions.iter().find(is_in_progress) {
+        return Condition::new("Reconciling", true, "Progressing", &operation.message);
+    }
+
+    // Servers that are too old wait for a user to change the image or the spec.
+    if ready.holds == Some(true) || ready.reason == TOO_OLD {
+        return Condition::new("Reconciling", false, "Settled", "all resources are up to date");
+    }
+
+    Condition::new("Reconciling", true, "Progressing", ready_servers(datacenter, status))
+}
+
+fn stalled(outcome: &Outcome) -> Condition {
+    match stall(outcome) {
+        Some(error) => Condition::new("Stalled", true, error.reason(), error.to_string()),
+        None => Condition::new("Stalled", false, "NotStalled", ""),
+    }
+}
+
+fn leader_elected(status: &ConsulDatacenterStatus, outcome: &Outcome) -> Condition {
+    match &status.leader {
+        Some(leader) => Condition::new("LeaderElected", true, "Elected", format!("{leader} is the leader")),
+        None if outcome.is_unobserved => not_observed("LeaderElected"),
+        None => {
+            Condition::new("LeaderElected", false, "NoLeader", format!("no server reports a leader{}", outcome.cause()))
+        }
+    }
+}
+
+fn hibernated(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus) -> Condition {
+    match (datacenter.spec.hibernate, status.replicas) {
+        (true, 0) => Condition::new("Hibernated", true, "Asked", "all servers have stopped"),
+        (true, _) => Condition::new("Hibernated", false, "Hibernating", "the servers are stopping"),
+        (false, _) => Condition::new("Hibernated", false, "Awake", "spec.hibernate is not set"),
+    }
+}
+
+fn paused(datacenter: &ConsulDatacenter) -> Condition {
+    let is_paused = datacenter.spec.paused;
+    Condition::new("Paused", is_paused, if is_paused { "Asked" } else { "NotAsked" }, "")
+}
+
+fn ready_servers(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus) -> String {
     format!("{} of {} servers are ready", status.ready_replicas, datacenter.spec.servers.replicas)
 }
 
@@ -140,10 +194,12 @@ fn not_observed(type_: &'static str) -> Condition {
     Condition { type_, holds: None, reason: "NotObserved", message: message.to_owned() }
 }
 
-fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome: &Outcome) -> Condition {
+fn quorum_healthy(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome: &Outcome) -> Condition {
     if outcome.is_unobserved {
         return not_observed("QuorumHealthy");
     }
+
+    // These causes of a missing leader need other advice than lost voters do.
     if status.leader.is_none() && !datacenter.spec.hibernate {
         if status.state.as_ref().is_some_and(|state| state.phase == StatePhase::Lost) {
             let message = "no server has data to recover from; the condition Stalled has the ways on";
@@ -160,9 +216,8 @@ fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcom
             return Condition { type_: "QuorumHealthy", holds, reason: "NoLeader", message: message.to_owned() };
         }
     }
+
     let quorum = status.quorum.clone().unwrap_or_default();
-    let mut message =
-        format!("{} of {} voters are healthy; quorum requires {}", quorum.healthy, quorum.voters, quorum.needed);
     let (holds, reason) = match quorum.healthy {
         healthy if healthy == quorum.voters => (Some(true), "Healthy"),
         healthy if healthy >= quorum.needed => (Some(true), "Degraded"),
@@ -172,8 +227,12 @@ fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcom
         0 if outcome.is_bootstrapping => (None, "Starting"),
         _ => (Some(false), "Lost"),
     };
+
+    let mut message =
+        format!("{} of {} voters are healthy; quorum requires {}", quorum.healthy, quorum.voters, quorum.needed);
     if reason == "Lost" {
         message.push_str("; bring the servers back. Only if most volumes are gone for good, use spec.recovery");
     }
+
     Condition { type_: "QuorumHealthy", holds, reason, message }
 }

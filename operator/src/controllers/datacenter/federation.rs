@@ -31,7 +31,7 @@ use super::conditions::Condition;
 use super::flow::Flow;
 use super::keys::{Keys, KeysError};
 use super::server_ca::CaState;
-use super::status::Outcome;
+use super::status::{Blocker, Outcome};
 use super::{Error, Pass};
 
 /// The type of the condition.
@@ -61,14 +61,14 @@ pub(super) async fn prepare(
             outcome
                 .conditions
                 .extend(unusable.iter().map(|(reason, message)| Condition::new(FEDERATED, false, reason, message)));
-            outcome.blocker = unusable;
+            outcome.blocker = unusable.map(|(reason, message)| Blocker { reason, message });
             return Ok(Flow::Stop { reason: "the secondary has no credentials" });
         };
         problems.extend(unusable);
         secondary::extend_certificate(pass, ca_state, credentials, &mut keys.server_tls)
             .map_err(|source| KeysError::Ca { secret: primary.secret_name.clone(), source })?;
-        if let Err(blocker) = secondary::join(pass, &mut state).await {
-            outcome.blocker = Some(blocker);
+        if let Err((reason, message)) = secondary::join(pass, &mut state).await {
+            outcome.blocker = Some(Blocker { reason, message });
         }
     } else {
         (state.credentials, state.joined_with) = (None, None);

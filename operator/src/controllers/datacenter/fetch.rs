@@ -75,37 +75,50 @@ impl Observed {
 /// Reads the current resources of `datacenter`.
 pub(super) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Result<Observed, ApiError> {
     let names = Names::new(datacenter);
+    let keys = fetch_keys(client, datacenter, &names).await?;
+
+    let stateful_set = Api::<StatefulSet>::namespaced(client.clone(), &names.namespace)
+        .get_opt(&names.server())
+        .await
+        .map_err(ApiError::of("read StatefulSet", &names.server()))?;
+
+    let selected = ListParams::default().labels(&names.selector_text()).limit(OBJECTS_MAX);
+    let pods = Api::<Pod>::namespaced(client.clone(), &names.namespace)
+        .list(&selected)
+        .await
+        .map_err(ApiError::of("list the pods of", &names.server()))?;
+    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &names.namespace)
+        .list(&selected)
+        .await
+        .map_err(ApiError::of("list the PersistentVolumeClaims of", &names.server()))?;
+
+    Ok(Observed { keys, stateful_set, pods: pods.items, claims: claims.items })
+}
+
+async fn fetch_keys(client: &Client, datacenter: &ConsulDatacenter, names: &Names) -> Result<ObservedKeys, ApiError> {
     let secrets = Api::<Secret>::namespaced(client.clone(), &names.namespace);
     let primary = datacenter.spec.federation.primary.as_ref();
-    let keys = ObservedKeys {
+
+    Ok(ObservedKeys {
         server_ca: secret(&secrets, Some(names.server_ca())).await?,
         server_tls: secret(&secrets, Some(names.server_tls())).await?,
         seal_key: secret(&secrets, Some(names.seal_key())).await?,
         bootstrap_token: secret(&secrets, Some(names.bootstrap_token())).await?,
         dns_token: secret(&secrets, datacenter.spec.dns.enabled.then(|| names.dns_token())).await?,
-        agent_token: secret(&secrets, Some(super::build::agent_token_secret(&names))).await?,
+        agent_token: secret(&secrets, Some(super::build::agent_token_secret(names))).await?,
         own_ca: secret(&secrets, datacenter.spec.tls.ca_secret_name.clone()).await?,
         issued: secret(&secrets, datacenter.spec.tls.issuer_ref.as_ref().map(|_| names.issued())).await?,
         gossip: secret(&secrets, Some(names.gossip())).await?,
         wan_state: secret(&secrets, Some(names.wan_state())).await?,
         federation: secret(&secrets, primary.map(|primary| primary.secret_name.clone())).await?,
-    };
-    let stateful_set = Api::<StatefulSet>::namespaced(client.clone(), &names.namespace)
-        .get_opt(&names.server())
-        .await
-        .map_err(ApiError::of("read StatefulSet", &names.server()))?;
-    let selected = ListParams::default().labels(&names.selector_text()).limit(OBJECTS_MAX);
-    let pods = Api::<Pod>::namespaced(client.clone(), &names.namespace).list(&selected).await;
-    let pods = pods.map_err(ApiError::of("list the pods of", &names.server()))?.items;
-    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &names.namespace).list(&selected).await;
-    let claims = claims.map_err(ApiError::of("list the PersistentVolumeClaims of", &names.server()))?.items;
-    Ok(Observed { keys, stateful_set, pods, claims })
+    })
 }
 
 /// Reads the Secret, unless the spec does not use it and `name` is `None`.
 async fn secret(secrets: &Api<Secret>, name: Option<String>) -> Result<Option<ObservedSecret>, ApiError> {
     let Some(name) = name else { return Ok(None) };
     let secret = secrets.get_opt(&name).await.map_err(ApiError::of("read Secret", &name))?;
+
     Ok(secret.map(|secret| ObservedSecret {
         annotations: secret.annotations().clone(),
         resource_version: secret.resource_version(),

@@ -59,14 +59,53 @@ pub(super) struct Peer {
 
 /// Queries the first `count` servers. Never fails: an unreachable server is part of the observation.
 pub(super) async fn observe(servers: &Servers, count: i32) -> Observation {
-    let states = join_all((0..count).map(|ordinal| state_of(servers, ordinal))).await;
-    let mut observation = Observation { peers: peers(servers, &states).await, servers: states, trust_domain: None };
+    let states = join_all((0..count).map(|ordinal| observe_server(servers, ordinal))).await;
+    let peers = peers(servers, &states).await;
+
+    let mut observation = Observation { servers: states, peers, trust_domain: None };
     if let Some(leader) = observation.leader_ordinal() {
         observation.trust_domain = trust_domain(servers, leader).await;
     }
+
     observation
 }
 
+async fn observe_server(servers: &Servers, ordinal: i32) -> ServerState {
+    let host = servers.names().pod_host(ordinal);
+    let mut state = ServerState {
+        name: servers.names().pod(ordinal),
+        address: format!("{host}:{RPC_PORT}"),
+        ..ServerState::default()
+    };
+
+    let leader = match servers.at(ordinal).get("/v1/status/leader").await {
+        Ok(leader) => leader,
+        Err(error) => {
+            tracing::debug!(%error, host, "failed to query server for its leader");
+            return state;
+        }
+    };
+    state.has_leader = leader.as_str().is_some_and(|address| !address.is_empty());
+
+    // Without a leader, only its voters distinguish a server with data from an empty one.
+    if state.has_leader {
+        state.has_data = Some(true);
+    } else if let Ok(Value::Array(voters)) = servers.at(ordinal).get("/v1/status/peers").await {
+        state.voters = voters.len();
+        state.has_data = Some(!voters.is_empty());
+    }
+
+    if state.has_data == Some(true) {
+        match servers.at(ordinal).get("/v1/agent/host").await {
+            Ok(machine) => state.disk = Disk::deserialize(&machine["DataDisk"]).ok(),
+            Err(error) => tracing::debug!(%error, ordinal, "failed to read a server's disk usage"),
+        }
+    }
+
+    state
+}
+
+/// The Raft configuration, from a server that reports a leader.
 async fn peers(servers: &Servers, states: &[ServerState]) -> Vec<Peer> {
     // A second server covers one that is shutting down.
     for (ordinal, _) in (0..).zip(states).filter(|(_, server)| server.has_leader).take(2) {
@@ -80,6 +119,7 @@ async fn peers(servers: &Servers, states: &[ServerState]) -> Vec<Peer> {
             Err(error) => tracing::warn!(%error, ordinal, "failed to read the Raft configuration"),
         }
     }
+
     Vec::new()
 }
 
@@ -99,37 +139,13 @@ async fn trust_domain(servers: &Servers, leader: i32) -> Option<String> {
 async fn voters_without_token(servers: &Servers, ordinal: i32, states: &[ServerState]) -> Option<Vec<Peer>> {
     let leader = servers.at(ordinal).get("/v1/status/leader").await.ok()?;
     let addresses = servers.at(ordinal).get("/v1/status/peers").await.ok()?;
+
     let peer = |address: &Value| {
         let matching = states.iter().find(|server| *address == server.address);
         let node = matching.map_or_else(|| address.to_string(), |server| server.name.clone());
         Peer { id: String::new(), node, leader: *address == leader, voter: true }
     };
     Some(addresses.as_array()?.iter().map(peer).collect())
-}
-
-async fn state_of(servers: &Servers, ordinal: i32) -> ServerState {
-    let (name, host) = (servers.names().pod(ordinal), servers.names().pod_host(ordinal));
-    let leader = servers.at(ordinal).get("/v1/status/leader").await;
-    if let Err(error) = &leader {
-        tracing::debug!(%error, host, "failed to query server for its leader");
-    }
-    let mut state = ServerState { name, address: format!("{host}:{RPC_PORT}"), ..ServerState::default() };
-    let Ok(leader) = leader else { return state };
-    state.has_leader = leader.as_str().is_some_and(|address| !address.is_empty());
-    state.has_data = if state.has_leader {
-        Some(true)
-    } else {
-        let peers = servers.at(ordinal).get("/v1/status/peers").await;
-        let voters = peers.ok().and_then(|peers| Some(peers.as_array()?.len()));
-        state.voters = voters.unwrap_or_default();
-        voters.map(|voters| voters > 0)
-    };
-    if state.has_data == Some(true) {
-        let host = servers.at(ordinal).get("/v1/agent/host").await;
-        let host = host.inspect_err(|error| tracing::debug!(%error, ordinal, "failed to read a server's disk usage"));
-        state.disk = host.ok().and_then(|host| Disk::deserialize(&host["DataDisk"]).ok());
-    }
-    state
 }
 
 impl Observation {
@@ -156,7 +172,8 @@ impl Observation {
 
     /// Whether a server responds that it has no leader, and none responds that it has one.
     pub(super) fn is_leaderless(&self) -> bool {
-        self.servers.iter().any(|server| server.has_data.is_some()) && self.servers.iter().all(|it| !it.has_leader)
+        let has_response = self.servers.iter().any(|server| server.has_data.is_some());
+        has_response && self.servers.iter().all(|server| !server.has_leader)
     }
 
     /// Whether a quorum responds with its data and has no leader, and no server reports its disk usage. Without a leader
@@ -164,6 +181,7 @@ impl Observation {
     pub(super) fn may_be_full(&self) -> bool {
         let voters = self.servers.iter().map(|server| server.voters).max().unwrap_or_default();
         let responding = self.servers.iter().filter(|server| server.voters > 0).count();
+
         responding > voters / 2 && self.is_leaderless() && self.servers.iter().all(|server| server.disk.is_none())
     }
 

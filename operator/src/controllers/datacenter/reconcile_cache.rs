@@ -19,12 +19,21 @@ pub(crate) struct ReconcileCache(Mutex<BTreeMap<String, Entry>>);
 pub(super) struct Entry {
     /// Counts consecutive failures, for backoff.
     pub reconciles: Option<Arc<Reconciles>>,
-    /// The digest that each object was last applied with, and the resource version that resulted, by kind and name.
-    pub applied: BTreeMap<String, (String, Option<String>)>,
+    /// The last apply of each object, by kind and name.
+    pub applied: BTreeMap<String, LastApplied>,
     /// When a CA rotation last listed the injected pods.
     pub stale_pods_counted_at: Option<SystemTime>,
     /// The version and the zone of each server pod, by UID.
     pub pods: BTreeMap<String, super::members::PodFacts>,
+}
+
+/// The last apply of one object.
+#[derive(Clone)]
+pub(super) struct LastApplied {
+    /// The digest of the desired object.
+    pub digest: String,
+    /// The resource version that resulted.
+    pub resource_version: Option<String>,
 }
 
 impl ReconcileCache {

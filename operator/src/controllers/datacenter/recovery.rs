@@ -22,7 +22,7 @@ use serde_json::json;
 use super::apply::same_uid;
 use super::flow::Flow;
 use super::rolling_update::is_ready;
-use super::status::Outcome;
+use super::status::{Blocker, Outcome};
 use super::{Pass, build};
 use crate::k8s::digest::digest;
 use crate::k8s::error::ApiError;
@@ -63,7 +63,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow,
         Ok(None) => {}
         Ok(Some(note)) => {
             pass.normal("Recovering", &note).await;
-            outcome.blocker = Some(("Recovering", note));
+            outcome.blocker = Some(Blocker { reason: "Recovering", message: note });
         }
         Err(why) => {
             pass.warning("RecoveryFailed", &why).await;

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::conditions::Condition;
 use super::flow::Flow;
-use super::status::Outcome;
+use super::status::{Blocker, Outcome};
 use super::validate::ValidationError;
 use super::{Pass, build, federation};
 use crate::backup_job::task::{Action, Problem, Reason, SnapshotRef, Task};
@@ -67,7 +67,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow,
     let cause = outcome.cause();
     let message = format!("spec.restoreFrom: {message}{cause}");
     outcome.conditions.push(Condition::new("Ready", false, "Restoring", &message));
-    outcome.blocker = Some(("Restoring", message));
+    outcome.blocker = Some(Blocker { reason: "Restoring", message });
     Ok(Flow::stop_if(!has_servers && !is_done, "the snapshot is being verified"))
 }
 

@@ -16,7 +16,7 @@ use super::Pass;
 use super::conditions::{self, Condition};
 use super::flow::Flow;
 use super::observation::Observation;
-use super::status::Outcome;
+use super::status::{Blocker, Outcome};
 use crate::k8s::error::brief;
 use crate::k8s::names::INJECTED_LABEL;
 
@@ -72,7 +72,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Flow {
     if let Some(pod) = next(&observed.pods, &revision, observation)
         && let Err(error) = evict(pass, pod, &revision).await
     {
-        outcome.blocker = Some(("UpdateRefused", brief(&error)));
+        outcome.blocker = Some(Blocker { reason: "UpdateRefused", message: brief(&error) });
     }
     Flow::Stop { reason: "a rolling update is in progress" }
 }

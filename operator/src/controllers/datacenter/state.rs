@@ -72,6 +72,7 @@ impl Record {
                 (Some(old), _) => Self::Discarded(old.to_owned()),
             };
         }
+
         // Only the operator writes the CA's Secret, and it sets the annotation. One without it is a saved copy, or is
         // left from an earlier resource under an older operator.
         let mut owners = observed.stateful_set.iter().flat_map(ResourceExt::owner_references);
@@ -80,6 +81,7 @@ impl Record {
         if has_old_secrets || datacenter.status.as_ref().is_some_and(|status| status.bootstrapped) {
             return Self::Id(datacenter.state_id().unwrap_or(UNKNOWN_DOMAIN).to_owned());
         }
+
         Self::New
     }
 
@@ -119,16 +121,19 @@ impl State {
     /// Sets `status.state`. Clears `restoredAt` if a datacenter without its state has got a new `spec.restoreFrom`.
     pub(super) fn report(&self, datacenter: &ConsulDatacenter, has_leader: bool, status: &mut ConsulDatacenterStatus) {
         let source = datacenter.spec.restore_from.as_ref().map(|spec| digest(&json!(spec)));
+
         // The one that a manifest in Git still has is probably not the newest backup, so it must not run by itself.
-        if status.state.as_ref().is_some_and(|it| is_missing(it.phase) && it.restored_from != source) {
+        if status.state.as_ref().is_some_and(|previous| is_missing(previous.phase) && previous.restored_from != source)
+        {
             status.restored_at = None;
         }
+
         let mut state = StateStatus::default();
         state.phase = self.phase;
         state.restored_from = source.filter(|_| status.restored_at.is_some());
         state.id = match &self.record {
             Record::Id(id) if id == UNKNOWN_DOMAIN => None,
-            Record::Id(id) if has_leader && self.phase == StatePhase::Present || !status.bootstrapped => {
+            Record::Id(id) if (has_leader && self.phase == StatePhase::Present) || !status.bootstrapped => {
                 Some(id.clone())
             }
             Record::Id(_) => datacenter.state_id().map(str::to_owned),
@@ -147,72 +152,129 @@ pub(super) fn assess(
     observation: &Observation,
     has_pending_restore: bool,
 ) -> Result<State, Error> {
-    let could_bootstrap = build::allows_bootstrap(observed);
     // Once there is a cluster, another one needs a restart, by which the operator knows that it must restore again.
-    let needs_cluster =
-        if could_bootstrap == Some(false) { observation.are_all_empty() } else { !observation.has_data() };
-    let settled = |record, phase| Ok(State { record, phase, command: None, is_being_restored: false, needs_cluster });
-    let (mut record, mut before) = (Record::read(datacenter, observed), previous_phase(datacenter));
+    let needs_cluster = match build::allows_bootstrap(observed) {
+        Some(false) => observation.are_all_empty(),
+        _ => !observation.has_data(),
+    };
+    let settled = |record, phase| State { record, phase, command: None, is_being_restored: false, needs_cluster };
+
+    let mut record = Record::read(datacenter, observed);
     if datacenter.awaits_restore() {
-        return settled(record, StatePhase::Restoring);
+        return Ok(settled(record, StatePhase::Restoring));
     }
-    let status = datacenter.status.as_ref();
-    if before == StatePhase::Restoring && status.is_some_and(|status| status.restored_at.is_some()) {
-        (record, before) = (Record::Id(UNKNOWN_DOMAIN.to_owned()), StatePhase::Present);
+
+    // A finished restore has brought the state of its snapshot, whose trust domain is adopted below.
+    let mut previous = previous_phase(datacenter);
+    let is_restored = datacenter.status.as_ref().is_some_and(|status| status.restored_at.is_some());
+    if previous == StatePhase::Restoring && is_restored {
+        record = Record::Id(UNKNOWN_DOMAIN.to_owned());
+        previous = StatePhase::Present;
     }
-    let (domain, is_secondary) = (observation.trust_domain.as_deref(), datacenter.spec.federation.primary.is_some());
+
+    let domain = observation.trust_domain.as_deref();
     let has_leader = observation.leader().is_some();
     let adopt = |record: &Record| match (domain, record) {
-        (Some(domain), _) => record.adopt(domain, is_secondary),
+        (Some(domain), _) => record.adopt(domain, is_secondary(datacenter)),
         (None, Record::New) if has_leader => Record::Id(UNKNOWN_DOMAIN.to_owned()),
         (None, _) => record.clone(),
     };
-    let unreported = || Err(Error::Servers { request: "GET /v1/connect/ca/roots".to_owned(), source: None });
+
     // The new state must not be served while the record still lets another one replace it.
     if has_leader && domain.is_none() && matches!(record, Record::Discarded(_)) {
-        return unreported();
+        return Err(domain_unreported());
     }
-    let Record::Id(id) = &record else { return settled(adopt(&record), StatePhase::Present) };
-    let is_unknown = domain_of(id) == UNKNOWN_DOMAIN;
-    // A resource that is applied again has not compared the volumes that it found with the record yet.
-    let is_verified = status.is_some_and(|it| it.bootstrapped && it.state.as_ref().is_none_or(|it| it.id.is_some()));
-    let is_trusted = before == StatePhase::Present && (is_verified || is_unknown);
-    let phase = match (domain, before) {
-        _ if !has_leader && (observed.claims.is_empty() || observation.are_all_empty()) => StatePhase::Lost,
-        _ if is_trusted => StatePhase::Present,
-        _ if has_pending_restore && is_missing(before) && observation.has_data() => StatePhase::Replaced,
-        (None, _) if has_leader => return unreported(),
-        (None, StatePhase::Lost) if observation.has_data() && could_bootstrap == Some(true) => StatePhase::Replaced,
-        (None, StatePhase::Lost) if observation.has_data() => StatePhase::Present,
-        (None, StatePhase::Restoring) => StatePhase::Replaced,
-        (None, _) => before,
-        // The empty state of an abandoned restore may have the same trust domain.
-        (Some(_), StatePhase::Restoring | StatePhase::Replaced) if is_secondary || is_unknown => StatePhase::Replaced,
-        (Some(domain), _) if is_unknown || domain == domain_of(id) => StatePhase::Present,
-        (Some(_), _) => StatePhase::Replaced,
-    };
+
+    // Without an ID there is no state to lose.
+    let Record::Id(id) = &record else { return Ok(settled(adopt(&record), StatePhase::Present)) };
+
+    let phase = next_phase(datacenter, observed, observation, id, previous, has_pending_restore)?;
     if phase == StatePhase::Present {
-        return settled(adopt(&record), phase);
+        return Ok(settled(adopt(&record), phase));
     }
+
+    // The state is missing, and only a user may give it up.
     let subject = format!("{id} {phase:?} {}", build::bootstraps(observed));
     match confirmation::require(datacenter, "start-empty", &subject) {
-        Ok(()) => settled(adopt(&Record::Discarded(id.clone())), StatePhase::Present),
+        Ok(()) => Ok(settled(adopt(&Record::Discarded(id.clone())), StatePhase::Present)),
         Err(command) => {
             // The other controllers must know that the state is missing before an empty one can exist.
-            let is_being_restored = has_pending_restore && before != StatePhase::Present;
+            let is_being_restored = has_pending_restore && previous != StatePhase::Present;
             Ok(State { record, phase, command: Some(command), is_being_restored, needs_cluster })
         }
     }
 }
 
+/// The phase that follows `previous` in a datacenter that has had the state `id`.
+fn next_phase(
+    datacenter: &ConsulDatacenter,
+    observed: &Observed,
+    observation: &Observation,
+    id: &str,
+    previous: StatePhase,
+    has_pending_restore: bool,
+) -> Result<StatePhase, Error> {
+    let has_leader = observation.leader().is_some();
+    if !has_leader && (observed.claims.is_empty() || observation.are_all_empty()) {
+        return Ok(StatePhase::Lost);
+    }
+
+    // A resource that is applied again has not compared the volumes that it found with the record yet.
+    let is_verified = datacenter
+        .status
+        .as_ref()
+        .is_some_and(|status| status.bootstrapped && status.state.as_ref().is_none_or(|state| state.id.is_some()));
+    let is_unknown = domain_of(id) == UNKNOWN_DOMAIN;
+    if previous == StatePhase::Present && (is_verified || is_unknown) {
+        return Ok(StatePhase::Present);
+    }
+
+    // The servers may have bootstrapped an empty state for the ConsulRestore, which has not replaced it yet.
+    let has_data = observation.has_data();
+    if has_pending_restore && is_missing(previous) && has_data {
+        return Ok(StatePhase::Replaced);
+    }
+
+    let could_bootstrap = build::allows_bootstrap(observed) == Some(true);
+    let phase = match (observation.trust_domain.as_deref(), previous) {
+        (None, _) if has_leader => return Err(domain_unreported()),
+        // Data that appears is a new state if the servers could bootstrap, and otherwise that of the old volumes.
+        (None, StatePhase::Lost) if has_data && could_bootstrap => StatePhase::Replaced,
+        (None, StatePhase::Lost) if has_data => StatePhase::Present,
+        // `spec.restoreFrom` was removed before the restore finished.
+        (None, StatePhase::Restoring) => StatePhase::Replaced,
+        (None, _) => previous,
+        // The empty state of an abandoned restore may have the same trust domain.
+        (Some(_), StatePhase::Restoring | StatePhase::Replaced) if is_secondary(datacenter) || is_unknown => {
+            StatePhase::Replaced
+        }
+        (Some(domain), _) if is_unknown || domain == domain_of(id) => StatePhase::Present,
+        (Some(_), _) => StatePhase::Replaced,
+    };
+
+    Ok(phase)
+}
+
+/// The error for a leader that does not report its trust domain.
+fn domain_unreported() -> Error {
+    Error::Servers { request: "GET /v1/connect/ca/roots".to_owned(), source: None }
+}
+
+fn is_secondary(datacenter: &ConsulDatacenter) -> bool {
+    datacenter.spec.federation.primary.is_some()
+}
+
 fn previous_phase(datacenter: &ConsulDatacenter) -> StatePhase {
     let stored = datacenter.status.as_ref().and_then(|status| status.state.as_ref());
+    if let Some(state) = stored {
+        return state.phase;
+    }
+
     // An outdated CRD stores only the condition.
-    match (stored, conditions::previous(datacenter, "Stalled").map(|it| it.reason.as_str())) {
-        (Some(state), _) => state.phase,
-        (None, Some("StateLost")) => StatePhase::Lost,
-        (None, Some("StateReplaced")) => StatePhase::Replaced,
-        (None, _) => StatePhase::Present,
+    match conditions::previous(datacenter, "Stalled").map(|condition| condition.reason.as_str()) {
+        Some("StateLost") => StatePhase::Lost,
+        Some("StateReplaced") => StatePhase::Replaced,
+        _ => StatePhase::Present,
     }
 }
 

@@ -89,6 +89,14 @@ impl ValidationError {
     }
 }
 
+/// A Secret that protects no data, so that the operator can generate it again.
+struct ReplaceableSecret {
+    name: String,
+    is_missing: bool,
+    /// What regenerating it breaks.
+    consequence: &'static str,
+}
+
 /// Checks that the datacenter is not paused, has valid aliases and has not lost a key.
 pub(super) fn validate(
     datacenter: &ConsulDatacenter,
@@ -98,11 +106,25 @@ pub(super) fn validate(
     if datacenter.spec.paused {
         return Err(ValidationError::Paused);
     }
+
     let names = Names::new(datacenter);
-    let own = [names.server(), names.client(), names.dns()];
-    if let Some(alias) = datacenter.spec.expose.aliases.iter().find(|alias| own.contains(alias)) {
+    let own_services = [names.server(), names.client(), names.dns()];
+    if let Some(alias) = datacenter.spec.expose.aliases.iter().find(|alias| own_services.contains(alias)) {
         return Err(ValidationError::InvalidAlias(alias.clone()));
     }
+
+    // A new datacenter has no keys yet, and a later step generates them.
+    if !has_had_keys(datacenter, observed, state) {
+        return Ok(());
+    }
+    if observed.keys.seal_key.is_none() {
+        return Err(ValidationError::SealKeyLost { secret: names.seal_key() });
+    }
+
+    check_replaceable_secrets(datacenter, observed, &names)
+}
+
+fn has_had_keys(datacenter: &ConsulDatacenter, observed: &Observed, state: &State) -> bool {
     let bootstrapped = datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
     // Keys are created before the first volume, so a volume implies keys, possibly of an earlier resource with this
     // name.
@@ -110,22 +132,39 @@ pub(super) fn validate(
     // Its backups need its seal key too, also after the state is given up. A restore may name another Secret for it.
     let has_had_state = matches!(&state.record, Record::Id(id) | Record::Discarded(id) if id != UNKNOWN_DOMAIN)
         && !datacenter.awaits_restore();
-    if !bootstrapped && !has_volumes && !has_had_state {
-        return Ok(());
-    }
-    if observed.keys.seal_key.is_none() {
-        return Err(ValidationError::SealKeyLost { secret: names.seal_key() });
-    }
+
+    bootstrapped || has_volumes || has_had_state
+}
+
+/// Fails if the server CA or the bootstrap token is lost, until a user confirms that the operator replaces it.
+fn check_replaceable_secrets(
+    datacenter: &ConsulDatacenter,
+    observed: &Observed,
+    names: &Names,
+) -> Result<(), ValidationError> {
     let replaceable = [
-        (&observed.keys.server_ca, names.server_ca(), "meshed pods must restart, and other clients need the new CA"),
-        (&observed.keys.bootstrap_token, names.bootstrap_token(), "the old token stays valid until you delete it"),
+        ReplaceableSecret {
+            name: names.server_ca(),
+            is_missing: observed.keys.server_ca.is_none(),
+            consequence: "meshed pods must restart, and other clients need the new CA",
+        },
+        ReplaceableSecret {
+            name: names.bootstrap_token(),
+            is_missing: observed.keys.bootstrap_token.is_none(),
+            consequence: "the old token stays valid until you delete it",
+        },
     ];
-    let both = replaceable.clone().map(|(_, name, _)| name);
-    let missing = replaceable.into_iter().filter(|(stored, ..)| stored.is_none());
-    let (secrets, consequences): (Vec<_>, Vec<_>) = missing.map(|(_, name, consequence)| (name, consequence)).unzip();
-    if secrets.is_empty() {
+
+    let mut missing = Vec::new();
+    let mut consequences = Vec::new();
+    for secret in replaceable.iter().filter(|secret| secret.is_missing) {
+        missing.push(secret.name.clone());
+        consequences.push(secret.consequence);
+    }
+    if missing.is_empty() {
         return Ok(());
     }
+
     // The StatefulSet changes only after all new Secrets are stored, so the code outlasts a reconcile that fails in
     // between. It does not cover a Secret that is lost later.
     let generation = observed.stateful_set.as_ref().and_then(|set| set.metadata.generation);
@@ -133,8 +172,15 @@ pub(super) fn validate(
         let subject = format!("{:?} {generation:?} {secrets:?}", build::config_digest(observed));
         confirmation::require(datacenter, "new-secrets", &subject)
     };
-    require(&both).or_else(|_| require(&secrets)).map_err(|command| ValidationError::KeyLost {
-        secrets: secrets.join(" and Secret "),
+
+    // A code for both Secrets still counts after one of them has been stored.
+    let both = replaceable.map(|secret| secret.name);
+    if require(&both).is_ok() {
+        return Ok(());
+    }
+
+    require(&missing).map_err(|command| ValidationError::KeyLost {
+        secrets: missing.join(" and Secret "),
         consequence: consequences.join("; "),
         command,
     })
