@@ -34,6 +34,7 @@ mod recent;
 mod rejections;
 mod retry;
 mod route;
+mod selection;
 mod table;
 mod tap;
 mod transport;
@@ -42,8 +43,7 @@ mod upstream;
 pub use affinity::Affinity;
 pub use balance::Endpoint;
 pub use catalog::{Catalog, Evidence, Registered};
-pub use connection::{Dialled, Reselect, Selected};
-pub(crate) use connection::{OutboundConnection, Transit};
+pub(crate) use connection::{Caller, OutboundConnection, Transit};
 pub use dialer::{ConnectError, Dialer, MAX_CONNECTIONS, Remote};
 #[doc(hidden)]
 pub use fallback_log::FallbackLog;
@@ -53,6 +53,7 @@ pub use listener::Outbound;
 pub use on_demand::{OnDemand, ServiceCall};
 pub(crate) use peer_failover::session_secret;
 pub use recent::Recent;
+pub use selection::{Dialled, Reselect, Selected};
 pub use table::{RouteContext, RouteTable, RoutedPort, ServiceRoutes, dry_run};
 pub use tap::dial_tap;
 #[doc(hidden)]
@@ -60,4 +61,4 @@ pub use transport::{AddressFacts, Transport};
 pub(crate) use upstream::CompiledPlan;
 pub use upstream::Upstream;
 #[cfg(test)]
-pub(crate) use {connection::Selection, provisional::Provisional, table::testing};
+pub(crate) use {provisional::Provisional, selection::Selection, table::testing};

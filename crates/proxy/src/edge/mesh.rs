@@ -38,7 +38,7 @@ use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
 use crate::io::wake_filter::when_woken;
 use crate::io::{memory, socket};
-use crate::outbound::{Dialer, OutboundConnection, Transit, session_secret};
+use crate::outbound::{Caller, Dialer, OutboundConnection, Transit, session_secret};
 use crate::plans::PlanSource;
 use crate::telemetry::span::spawn_connection;
 use crate::telemetry::{DirectionMetrics, FailureCause, count};
@@ -219,6 +219,8 @@ impl MeshGateway {
     async fn proxy(&self, outbound: OutboundConnection, stream: Stream, caller: SocketAddr) {
         let began = Instant::now();
         let client = Client::of(&stream, caller, self.dialer.tls.clock(), &self.dialer.rng);
+        let application = Caller { stream, client: Arc::new(client), began };
+
         if matches!(outbound.transit, Some(Transit::Terminated { .. })) {
             let (drain, upstream) = (self.drain.clone(), Arc::clone(&outbound.upstream));
             // The caller pools this connection, and fails over only when it cannot open the next.
@@ -230,9 +232,9 @@ impl MeshGateway {
             }));
 
             let outbound = Arc::new(outbound);
-            Box::pin(outbound.serve_http(outbound.clone(), stream, client)).await;
+            Box::pin(outbound.serve_http(outbound.clone(), application)).await;
         } else if let Some(instance) = Box::pin(outbound.connect_bytes(caller)).await {
-            outbound.relay((stream, client, began), instance, None, std::future::pending()).await;
+            outbound.relay(application, instance, None, std::future::pending()).await;
         }
     }
 }

@@ -19,6 +19,7 @@ use super::affinity::Affinity;
 use super::balance::Backend;
 use super::connector::{Connected, Connector, Destination};
 use super::dialer::{ConnectError, Dialer};
+use super::selection::Selection;
 use super::upstream::{CompiledPlan, Upstream};
 use crate::http::detect::{Detected, detect};
 use crate::http::exchange::{Client, Outcome};
@@ -41,7 +42,7 @@ pub(crate) struct OutboundConnection {
     pub(crate) affinity: Option<Arc<Affinity>>,
     /// How long a connection or request waits for a healthy instance.
     pub(crate) instance_wait: Duration,
-    /// See [`Dialled::rerouted`].
+    /// See [`super::Dialled::rerouted`].
     pub(crate) rerouted: Mutex<Option<Boxed<'static, ()>>>,
     /// The services that the plan may lead to, for a backend of a Gateway.
     pub(crate) reach: Option<Arc<Reach>>,
@@ -62,82 +63,21 @@ pub(crate) enum Transit {
     },
 }
 
-/// The mTLS addresses of the instances that a dialled address selects, as a Kubernetes Service does.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Selected {
-    /// The instances that are ready.
-    pub ready: Vec<SocketAddr>,
-    /// Used only if no ready instance is healthy: the catalog may learn of a change before the selection does.
-    pub unready: Vec<SocketAddr>,
-    /// Whether the address selects every instance. The lists then serve only until the upstream has its plan.
-    pub is_all: bool,
-    /// The instances that get all calls while one of them is healthy, such as those in the caller's zone.
-    #[doc(hidden)]
-    pub preferred: Vec<SocketAddr>,
+/// An application's connection, with what its access log needs.
+pub(crate) struct Caller {
+    pub(crate) stream: Stream,
+    pub(crate) client: Arc<Client>,
+    pub(crate) began: Instant,
 }
 
-/// The current [`Selected`] instances. An HTTP connection outlives them, so they are looked up again.
-pub(crate) struct Selection {
-    /// The sorted addresses of the ready instances, of the others, and of the preferred ones.
-    addresses: [Arc<[SocketAddr]>; 3],
-    is_all: bool,
-    reselect: Reselect,
-}
+impl Caller {
+    /// A connection that `dialer` has just admitted from `address`.
+    pub(crate) fn new(application: TcpStream, address: SocketAddr, dialer: &Dialer) -> Self {
+        let stream = Stream::from(application);
+        let client = Client::of(&stream, address, dialer.tls.clock(), &dialer.rng);
 
-/// Returns the selected instances if they may have changed since the last call.
-pub type Reselect = Box<dyn FnMut() -> Option<Selected> + Send>;
-
-/// The address that a redirected connection was made to.
-#[non_exhaustive]
-pub struct Dialled {
-    /// The address.
-    pub address: SocketAddr,
-    /// Follows the instances that it selects.
-    pub reselect: Reselect,
-    /// The application's session, if the address has session affinity.
-    pub affinity: Option<Arc<Affinity>>,
-    /// Completes when routes begin to apply to the address. An HTTP connection then closes between two requests.
-    pub rerouted: Option<Boxed<'static, ()>>,
-}
-
-impl Dialled {
-    /// An address without session affinity.
-    pub fn new(address: SocketAddr, reselect: Reselect) -> Self {
-        Self { address, reselect, affinity: None, rerouted: None }
+        Self { stream, client: Arc::new(client), began: Instant::now() }
     }
-}
-
-impl Selection {
-    pub(crate) fn new(selected: Selected, reselect: Reselect) -> Self {
-        Self { is_all: selected.is_all, addresses: sorted(selected), reselect }
-    }
-
-    /// Looks the instances up again. Returns whether they may have changed.
-    pub(crate) fn refresh(&mut self) -> bool {
-        (self.reselect)().map(|selected| (self.is_all, self.addresses) = (selected.is_all, sorted(selected))).is_some()
-    }
-
-    /// The ready instances at the last lookup.
-    pub(crate) fn ready(&self) -> Arc<[SocketAddr]> {
-        Arc::clone(&self.addresses[0])
-    }
-
-    /// The instances of `backend` that a call is confined to, and those that it prefers.
-    fn among(&mut self, backend: Arc<Backend>) -> Destination {
-        self.refresh();
-        let [ready, unready, preferred] = &self.addresses;
-        let within =
-            (!self.is_all).then(|| Arc::clone(if backend.has_endpoint(Some(ready)) { ready } else { unready }));
-        Destination { backend, within, preferred: (!preferred.is_empty()).then(|| Arc::clone(preferred)) }
-    }
-}
-
-fn sorted(Selected { ready, unready, preferred, .. }: Selected) -> [Arc<[SocketAddr]>; 3] {
-    [ready, unready, preferred].map(|mut addresses| {
-        addresses.sort_unstable();
-        addresses.into()
-    })
 }
 
 impl OutboundConnection {
@@ -158,83 +98,105 @@ impl OutboundConnection {
     }
 
     /// Proxies a connection that [`Dialer::admit`] has accepted, until it ends or the proxy stops.
-    pub(crate) async fn proxy(self, application: TcpStream, caller: SocketAddr) {
-        let (outbound, mut application, began) = (Arc::new(self), Stream::from(application), Instant::now());
-        let dialer = &outbound.dialer;
-        let client = Client::of(&application, caller, dialer.tls.clock(), &dialer.rng);
-        let (is_http, needs_http) = {
-            let plan = outbound.upstream.plan();
-            (outbound.port.is_none() && plan.protocol.is_http(), plan.needs_http)
-        };
-        let detecting = async {
-            let connect = Box::pin(outbound.connect_bytes(caller));
-            match is_http {
-                true if needs_http => Detected::Http,
-                true => Box::pin(detect(&mut application, connect)).await,
-                false => Detected::Bytes(connect.await),
+    pub(crate) fn proxy(self, application: TcpStream, address: SocketAddr) -> impl Future<Output = ()> + Send {
+        let mut caller = Caller::new(application, address, &self.dialer);
+        let outbound = Arc::new(self);
+
+        // Each step is boxed, so that a connection holds only the memory of the one that it is in.
+        async move {
+            let (is_http_service, needs_http) = outbound.protocol();
+            match Box::pin(outbound.detect(&mut caller, is_http_service, needs_http)).await {
+                Detected::Http => Box::pin(outbound.serve_http(Arc::clone(&outbound) as _, caller)).await,
+                Detected::Bytes(Some(instance)) => {
+                    if is_http_service {
+                        count(&outbound.dialer.counters.not_http);
+                    }
+                    Box::pin(outbound.relay_until_rerouted(caller, instance)).await;
+                }
+                // The failure is reported, and dropping the connection resets it.
+                Detected::Bytes(None) => {}
             }
-        };
-        let detected = tokio::select! {
-            biased;
-            () = dialer.tasks.stopping() => return,
-            detected = detecting => detected,
-        };
-        let instance = match detected {
-            Detected::Bytes(Some(connected)) => connected,
-            Detected::Bytes(None) => return,
-            Detected::Http => {
-                return Box::pin(outbound.serve_http(Arc::clone(&outbound) as Arc<dyn Handler>, application, client))
-                    .await;
-            }
-        };
-        if is_http {
-            count(&dialer.counters.not_http);
         }
-        let target = Arc::clone(&instance.1.2);
-        let cut = async {
-            outbound
-                .upstream
-                .until(|plan| plan.needs_http && outbound.port.is_none() || plan.has_lost_peer(&target))
-                .await;
+    }
+
+    /// Whether the dialled port has an HTTP protocol, and whether the plan allows nothing else.
+    fn protocol(&self) -> (bool, bool) {
+        let plan = self.upstream.plan();
+
+        (self.port.is_none() && plan.protocol.is_http(), plan.needs_http)
+    }
+
+    /// Decides between HTTP and bytes, and connects to an instance for bytes.
+    async fn detect(&self, caller: &mut Caller, is_http_service: bool, needs_http: bool) -> Detected<Connected> {
+        let detecting = async {
+            // Bytes would bypass the service's router or splitter.
+            if is_http_service && needs_http {
+                return Detected::Http;
+            }
+
+            let connect = Box::pin(self.connect_bytes(caller.client.remote));
+            if is_http_service { detect(&mut caller.stream, connect).await } else { Detected::Bytes(connect.await) }
+        };
+
+        tokio::select! {
+            biased;
+            () = self.dialer.tasks.stopping() => Detected::Bytes(None),
+            detected = detecting => detected,
+        }
+    }
+
+    /// Copies bytes for as long as the plan lets them reach the instance.
+    async fn relay_until_rerouted(&self, caller: Caller, instance: (Stream, Connected)) {
+        let target = Arc::clone(&instance.1.target);
+        let rerouted = async {
+            let is_main_port = self.port.is_none();
+            self.upstream.until(|plan| (plan.needs_http && is_main_port) || plan.has_lost_peer(&target)).await;
             tracing::info!(%target, "closed TCP connection: a router or splitter now applies, or the peering was deleted");
         };
-        outbound.relay((application, client, began), instance, None, cut).await;
+
+        self.relay(caller, instance, None, rerouted).await;
     }
 
     /// Copies bytes until both sides have closed, `cut` completes or the proxy stops.
     pub(crate) async fn relay(
         &self,
-        (mut application, client, began): (Stream, Client, Instant),
-        (mut instance, (load, _permit, name, edge)): (Stream, Connected),
+        mut caller: Caller,
+        (mut instance, connected): (Stream, Connected),
         turn: Option<&Turn>,
         cut: impl Future<Output = ()>,
     ) {
+        let Connected { load, permit: _permit, target, edge } = connected;
         count(&self.dialer.counters.carried);
+
         let cut = async {
             tokio::select! {
                 () = self.dialer.tasks.stopping() => {}
                 () = cut => {}
             }
         };
-        let (received, sent) = self.dialer.relay(&mut application, &mut instance, edge, turn, cut).await;
+        let (received, sent) = self.dialer.relay(&mut caller.stream, &mut instance, edge, turn, cut).await;
+
         if let Some(log) = &self.upstream.plan().access_log {
-            let outcome = Outcome::of_bytes(received, sent, (name, load.endpoint().address().into()));
-            log.write(&outcome.record(&client, None, began.elapsed()));
+            let outcome = Outcome::of_bytes(received, sent, (target, load.endpoint().address().into()));
+            log.write(&outcome.record(&caller.client, None, caller.began.elapsed()));
         }
     }
 
     /// Passes the application's requests to `handler`.
-    pub(crate) async fn serve_http(&self, handler: Arc<dyn Handler>, application: Stream, client: Client) {
+    pub(crate) fn serve_http(&self, handler: Arc<dyn Handler>, caller: Caller) -> impl Future<Output = ()> + Send {
         let rerouted = self.rerouted.lock().take();
-        self.dialer.serve_http(handler, (application, client), self.upstream_edge(), rerouted).await;
+
+        self.dialer.serve_http(handler, (caller.stream, caller.client), self.upstream_edge(), rerouted)
     }
 
     /// Connects to an instance for a TCP connection. Counts and logs a failure.
     pub(crate) async fn connect_bytes(&self, caller: SocketAddr) -> Option<(Stream, Connected)> {
         let connecting = async {
             let plan = self.upstream.plan();
+            // The last rule is the default route, the only one that needs no request to match.
             let rule = plan.router.candidates().last().ok_or(ConnectError::NoInstance)?.rule();
-            let name = rule.draw(&*self.dialer.rng).and_then(|at| rule.splits[at].backend.as_deref());
+            let name = rule.draw(&*self.dialer.rng).and_then(|split| rule.splits[split].backend.as_deref());
+
             let destination = self.destination(&plan, name.ok_or(ConnectError::NoInstance)?).await;
             self.connector().connect_bytes(&destination.ok_or(ConnectError::NoInstance)?).await
         };
@@ -244,6 +206,7 @@ impl OutboundConnection {
             Err(ConnectError::NoInstance) => self.upstream.no_instance(),
             Err(error) => error,
         };
+
         self.dialer.report(caller, Some(self.upstream.service()), self.dialled, &error);
         None
     }
@@ -254,33 +217,39 @@ impl OutboundConnection {
             Some(Transit::Passthrough(client_hello)) => Some(&**client_hello),
             _ => None,
         };
+
         Connector { dialer: &self.dialer, port: self.port, affinity: self.affinity.as_deref(), client_hello }
     }
 
     /// The backend `name`, after waiting for it to have an instance if this connection does.
     pub(crate) async fn destination(&self, plan: &CompiledPlan, name: &str) -> Option<Destination> {
-        let find = |plan: &CompiledPlan| {
-            let backend = Arc::clone(plan.backends.get(name).filter(|it| self.may_reach(it))?);
-            // A resolver, router or splitter overrides the selection.
-            Some(match self.selection.as_ref().filter(|_| plan.is_direct) {
-                Some(selection) => selection.lock().among(backend),
-                None => Destination::any_of(backend),
-            })
-        };
-        let is_reachable = |it: &Destination| it.backend.has_endpoint(it.within.as_deref());
-        let destination = find(plan)?;
-        if self.instance_wait.is_zero() || is_reachable(&destination) {
+        let destination = self.current_destination(plan, name)?;
+        if self.instance_wait.is_zero() || destination.has_endpoint() {
             return Some(destination);
         }
-        let waiting = self.upstream.until(|plan| find(plan).is_some_and(|it| is_reachable(&it)));
+
+        let has_endpoint =
+            |plan: &CompiledPlan| self.current_destination(plan, name).as_ref().is_some_and(Destination::has_endpoint);
         // After the timeout, the connect reports that there is no instance.
-        let _ = Box::pin(timeout(self.instance_wait, waiting)).await;
-        find(&self.upstream.plan())
+        let _ = Box::pin(timeout(self.instance_wait, self.upstream.until(has_endpoint))).await;
+
+        self.current_destination(&self.upstream.plan(), name)
+    }
+
+    fn current_destination(&self, plan: &CompiledPlan, name: &str) -> Option<Destination> {
+        let backend = Arc::clone(plan.backends.get(name).filter(|backend| self.may_reach(backend))?);
+
+        match &self.selection {
+            Some(selection) if plan.is_direct => Some(selection.lock().among(backend)),
+            // A resolver, router or splitter overrides the selection.
+            _ => Some(Destination::any_of(backend)),
+        }
     }
 
     /// Whether every target of `backend` is permitted, also those of a failover.
     pub(super) fn may_reach(&self, backend: &Backend) -> bool {
         let Some(reach) = &self.reach else { return true };
+
         backend.targets.iter().map(|target| &target.id).all(|id| {
             // No namespace can grant a peer's service that has none.
             let has_grantor = target_peer(&id.datacenter).is_none() || namespaced::split(&id.service).is_some();
@@ -301,19 +270,21 @@ impl Dialer {
     pub(super) async fn serve_http(
         &self,
         handler: Arc<dyn Handler>,
-        (application, client): (Stream, Client),
+        (application, client): (Stream, Arc<Client>),
         edge: Arc<EdgeMetrics>,
         closing: Option<Boxed<'static, ()>>,
     ) {
-        let (counters, tasks) = (Arc::clone(&self.counters), self.tasks.clone());
-        count(&counters.carried);
+        count(&self.counters.carried);
         let _connection = edge.open_http();
-        let server = Server { handler, client: Arc::new(client), counters, tasks: tasks.clone(), head_max: HEAD_MAX };
+
+        let counters = Arc::clone(&self.counters);
+        let server = Server { handler, client, counters, tasks: self.tasks.clone(), head_max: HEAD_MAX };
         let closing: Boxed<'static, ()> = match closing {
             Some(closing) => Box::pin(when_woken(closing)),
             None => Box::pin(pending()),
         };
-        let stopping = pin!(tasks.stopping());
+
+        let stopping = pin!(self.tasks.stopping());
         tokio::select! {
             biased;
             () = when_woken(stopping) => {}

@@ -39,10 +39,22 @@ impl Destination {
     pub(crate) fn any_of(backend: Arc<Backend>) -> Self {
         Self { backend, within: None, preferred: None }
     }
+
+    pub(super) fn has_endpoint(&self) -> bool {
+        self.backend.has_endpoint(self.within.as_deref())
+    }
 }
 
-/// What a TCP connection holds besides its stream, and the name and the metrics of its target.
-pub(crate) type Connected = (Load, Permit, Arc<str>, Arc<EdgeMetrics>);
+/// What a TCP connection to an instance holds besides its stream.
+pub(crate) struct Connected {
+    /// Counts it for the balancer.
+    pub(crate) load: Load,
+    /// Counts it for the upstream's `MaxConnections`.
+    pub(crate) permit: Permit,
+    /// The name of the instance's target.
+    pub(crate) target: Arc<str>,
+    pub(crate) edge: Arc<EdgeMetrics>,
+}
 
 /// A connection attempt.
 pub(crate) type Dial<'a, T> = Boxed<'a, io::Result<T>>;
@@ -66,12 +78,15 @@ impl<'a> Connector<'a> {
         let backend = &*destination.backend;
         let permit = backend.limiter.connection().ok_or(ConnectError::Overflow)?;
         let (stream, load) = self.connect(backend, self.pick(destination), None, None, &|_, dial| dial).await?;
+
         let target = backend.target_of(load.endpoint());
+        // Outlier detection is about the main port.
         if self.port.is_none() {
             target.observe_success(load.endpoint());
         }
+
         let edge = Arc::clone(self.edge_to(target, load.endpoint()));
-        Ok((stream, (load, permit, Arc::clone(&target.name), edge)))
+        Ok((stream, Connected { load, permit, target: Arc::clone(&target.name), edge }))
     }
 
     /// Connects to `first`, or to an endpoint that `pick` allows, and to others if that fails or is slow. `establish`

@@ -27,8 +27,10 @@ pub(crate) struct NoBackends;
 /// Validates a request of the application, and brings it into the shared form.
 pub(super) fn admit(head: &mut Parts, client: &Client) -> Result<(), Failure> {
     message::accept(head, client)?;
+
     // Only a receiving proxy may state a caller's identity.
     head.headers.remove(CLIENT_CERT);
+
     if memory::has_room() { Ok(()) } else { Err(Failure::Overloaded) }
 }
 
@@ -36,20 +38,25 @@ impl Handler for OutboundConnection {
     fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
         let plan = self.upstream.plan();
         let routed = admit(&mut head, &client).and_then(|()| plan.router.find(&head).ok_or(Failure::NoRoute));
+        // A mesh gateway is the receiving proxy of the caller's TLS session.
         if let Some(Transit::Terminated { caller, .. }) = &self.transit {
             head.headers.insert(CLIENT_CERT, caller.clone());
         }
-        let timeouts = routed.map(|at| plan.router.candidates()[at].rule().timeouts(None)).unwrap_or_default();
+
+        // A rejected request gets an exchange too, so that it is logged and counted.
+        let timeouts = routed.map(|route| plan.router.candidates()[route].rule().timeouts(None)).unwrap_or_default();
         let policy = RequestPolicy { timeouts, rule_updates: None, log: plan.access_log.clone() };
         let exchange = self.dialer.begin(head, client, policy);
+
         Box::pin(async move {
-            response::or_refuse(match routed {
-                Ok(at) => {
+            let response = match routed {
+                Ok(route) => {
                     let request = Request::new(&exchange, plan.protocol);
-                    self.respond(request, body, &plan, &plan.router.candidates()[at]).await
+                    self.respond(request, body, &plan, &plan.router.candidates()[route]).await
                 }
                 Err(failure) => self.refuse(&exchange, failure),
-            })
+            };
+            response::or_refuse(response)
         })
     }
 }
@@ -63,19 +70,23 @@ impl OutboundConnection {
         plan: &CompiledPlan,
         matched: &Candidate,
     ) -> Response<ResponseBody> {
-        let (exchange, rule) = (request.exchange, matched.rule());
+        let exchange = request.exchange;
+        let rule = matched.rule();
         if rule.is_invalid {
             return self.refuse(exchange, Failure::InvalidRoute);
         }
-        let split = rule.draw(&*self.dialer.rng).map(|at| &rule.splits[at]);
-        let Some(name) = split.and_then(|it| it.backend.as_deref()) else {
+
+        let split = rule.draw(&*self.dialer.rng).map(|drawn| &rule.splits[drawn]);
+        let Some(name) = split.and_then(|split| split.backend.as_deref()) else {
             return self.refuse(exchange, Failure::InvalidBackend);
         };
         match plan.backends.get(name) {
             Some(backend) if !self.may_reach(backend) => return self.refuse(exchange, Failure::InvalidBackend),
             Some(backend) => exchange.count_for(self.connector().edge(&backend.targets[0])),
+            // Forwarding then waits for the backend, or reports that it has no instance.
             None => exchange.count_for(&self.upstream_edge()),
         }
+
         let filters = matched.filters(&NO_FILTERS, split, Some(request.head), exchange.client.local.port());
         // Boxed, so that a request without filters has a smaller future.
         let mut filtered = None;
@@ -85,6 +96,7 @@ impl OutboundConnection {
                 return response;
             }
         }
+
         let request = Request {
             head: filtered.as_deref().map_or(request.head, |head| &**head),
             retry: request.retry.or(rule.retry.as_deref()),
@@ -93,6 +105,7 @@ impl OutboundConnection {
             ..request
         };
         let mut response = request.forward(Next::Upstream(self, plan, name), body).await;
+
         if let Some(filters) = filters {
             filters.on_response(response.headers_mut(), exchange);
         }
@@ -118,14 +131,16 @@ impl Backends for OutboundConnection {
         Box::pin(async move {
             self.upstream.loaded().await;
             let plan = self.upstream.plan();
-            let Some(at) = plan.router.find(&exchange.head) else { return self.refuse(&exchange, Failure::NoRoute) };
+            let Some(route) = plan.router.find(&exchange.head) else { return self.refuse(&exchange, Failure::NoRoute) };
+
             // The service need not have a protocol in its defaults.
             let protocol = match plan.protocol {
                 _ if is_grpc => Protocol::Grpc,
                 Protocol::Tcp => Protocol::Http,
                 protocol => protocol,
             };
-            self.respond(Request::new(&exchange, protocol), body, &plan, &plan.router.candidates()[at]).await
+
+            self.respond(Request::new(&exchange, protocol), body, &plan, &plan.router.candidates()[route]).await
         })
     }
 }

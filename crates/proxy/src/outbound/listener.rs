@@ -4,6 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use lictor_runtime::AcceptFailures;
 use lictor_runtime::transport::Boxed;
 use tokio::net::{TcpListener, TcpStream};
@@ -41,18 +42,19 @@ impl Outbound {
         let Self { upstream, dialer } = self;
         dialer.counters.observe(&upstream);
         let mut failures = AcceptFailures::new(format!("a connection to {}", upstream.service()));
+
         loop {
-            match next().await {
-                Ok((stream, caller)) => {
-                    let Some(permit) = dialer.admit(&stream, Some(upstream.service())) else { continue };
-                    let outbound = OutboundConnection::explicit(Arc::clone(&upstream), dialer.clone());
-                    spawn_connection(&dialer.tasks, "outbound", caller, async move {
-                        outbound.proxy(stream, caller).await;
-                        drop(permit);
-                    });
+            let (stream, caller) = match next().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    failures.rest(&error).await;
+                    continue;
                 }
-                Err(error) => failures.rest(&error).await,
-            }
+            };
+            let Some(permit) = dialer.admit(&stream, Some(upstream.service())) else { continue };
+
+            let proxying = OutboundConnection::explicit(Arc::clone(&upstream), dialer.clone()).proxy(stream, caller);
+            spawn_connection(&dialer.tasks, "outbound", caller, proxying.map(move |()| drop(permit)));
         }
     }
 }

@@ -19,9 +19,10 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::connection::{Dialled, OutboundConnection, Selected, Selection};
+use super::connection::OutboundConnection;
 use super::dialer::{ConnectError, Dialer};
 use super::provisional::Provisional;
+use super::selection::{Dialled, Selected, Selection};
 use super::upstream::Upstream;
 use crate::plans::PlanSource;
 

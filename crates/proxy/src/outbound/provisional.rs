@@ -15,10 +15,10 @@ use hyper::http::request::Parts;
 use hyper::{StatusCode, Version};
 use lictor_proxy_config::UpstreamPlan;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::balance::{Endpoint, Target};
-use super::connection::OutboundConnection;
+use super::connection::{Caller, OutboundConnection};
 use super::connector::Connected;
 use super::upstream::Upstream;
 use crate::http::detect::{Detected, detect};
@@ -59,23 +59,26 @@ impl Provisional {
     }
 
     /// Proxies a connection that the dialer has admitted, until it ends or the proxy stops.
-    pub(crate) async fn proxy(self, application: TcpStream, caller: SocketAddr) {
-        let (this, mut application, began) = (Arc::new(self), Stream::from(application), Instant::now());
+    pub(crate) async fn proxy(self, application: TcpStream, address: SocketAddr) {
+        let this = Arc::new(self);
         let dialer = &this.routed.dialer;
-        let client = Client::of(&application, caller, dialer.tls.clock(), &dialer.rng);
+        let mut caller = Caller::new(application, address, dialer);
+
         let detected = tokio::select! {
             biased;
             () = dialer.tasks.stopping() => return,
-            detected = this.detect(&mut application, caller) => detected,
+            detected = Box::pin(this.detect(&mut caller.stream, address)) => detected,
         };
+
         match detected {
             Detected::Bytes(Some((instance, connected))) => {
-                let (turn, endpoint) = (Turn::default(), Arc::clone(connected.0.endpoint()));
+                let turn = Turn::default();
+                let endpoint = Arc::clone(connected.load.endpoint());
                 let cut = this.until_misrouted(&endpoint, &turn);
-                this.routed.relay((application, client, began), (instance, connected), Some(&turn), cut).await;
+                Box::pin(this.routed.relay(caller, (instance, connected), Some(&turn), cut)).await;
             }
             Detected::Bytes(None) => {}
-            Detected::Http => this.routed.serve_http(Arc::clone(&this) as Arc<dyn Handler>, application, client).await,
+            Detected::Http => Box::pin(this.routed.serve_http(Arc::clone(&this) as _, caller)).await,
         }
     }
 

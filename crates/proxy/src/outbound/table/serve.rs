@@ -74,11 +74,11 @@ impl RouteTable {
             let (began, server_name) = (Instant::now(), client.server_name.as_deref());
             let routing = self.route(listener, None, &client, |hosts| hosts.for_connection(server_name));
             let mut outcome = match self.connect(&routing, &client).await {
-                Ok((mut remote, (load, _permit, name, edge))) => {
+                Ok((mut remote, Connected { load, permit: _permit, target, edge })) => {
                     let counters = &self.dialer().counters;
                     count(if load.endpoint().is_in_mesh() { &counters.carried } else { &counters.plaintext });
                     let (received, sent) = self.dialer().relay(&mut stream, &mut remote, edge, None, pending()).await;
-                    Outcome::of_bytes(received, sent, (name, Arc::clone(load.endpoint().shared_address())))
+                    Outcome::of_bytes(received, sent, (target, Arc::clone(load.endpoint().shared_address())))
                 }
                 Err(failure) => {
                     let mut outcome = Outcome::default();

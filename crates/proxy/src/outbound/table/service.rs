@@ -189,7 +189,7 @@ impl RoutedPort {
                 }
             });
             let edge = Arc::clone(context.local_edge());
-            dialer.serve_http(Arc::new(self), (application, client), edge, Some(closing)).await;
+            dialer.serve_http(Arc::new(self), (application, Arc::new(client)), edge, Some(closing)).await;
         })
     }
 }

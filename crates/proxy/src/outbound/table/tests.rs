@@ -128,7 +128,7 @@ impl Gateway {
         let ((caller, accepted, client), table) = (self.accept().await, Arc::clone(&self.table));
         self.tasks.spawn(async move {
             let (front, edge) = (Arc::new(Front(Arc::clone(&table))), Arc::clone(table.context.local_edge()));
-            table.dialer().serve_http(front, (accepted, client), edge, None).await;
+            table.dialer().serve_http(front, (accepted, client.into()), edge, None).await;
         });
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(caller)).await.unwrap();
         self.tasks.spawn(async move { drop(connection.await) });
