@@ -21,6 +21,7 @@ mod federation;
 mod fleet;
 mod forced_upgrade;
 mod gateway;
+mod guide;
 mod harness;
 mod host_gateway;
 mod images;
@@ -395,7 +396,7 @@ fn dual_stack() {
 #[test]
 #[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
 fn peering() {
-    suite::run("peering", Cluster { nodes: 1, ..CLUSTER }, &[IMAGES, NODE, phase("peer", 1200, peering::two_clusters)]);
+    suite::run("peering", Cluster { nodes: 1, ..CLUSTER }, &[IMAGES, NODE, phase("peer", 1500, peering::two_clusters)]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Two clusters with the same pod range peer through their mesh gateways. Both have the services `web` and `api`.
 
+mod guide;
 pub(crate) mod neighbours;
 
 use std::cell::OnceCell;
@@ -38,14 +39,25 @@ pub(crate) fn with_twin(east: &Fixture, scenario: fn(&Harness, &Harness) -> Outc
 }
 
 fn scenario(east: &Harness, west: &Harness) -> Outcome {
-    [east, west].into_iter().try_for_each(|cluster| cluster.apply(&datacenter()))?;
+    // The guide adds the mesh gateway.
+    let mut datacenter = datacenter();
+    datacenter["spec"]["gateways"] = json!({});
+    datacenter["spec"]["inject"]["namespaces"] = json!([TRANSPARENT, guide::SHOP]);
+    for cluster in [east, west] {
+        cluster.apply(&datacenter)?;
+    }
+
     let link = Link::new([east, west])?;
-    let secret = json!({"peer": {"secret": {"name": "peering-token", "key": "data", "backend": "kubernetes"}}});
-    east.apply(&config("PeeringAcceptor", SYSTEM, "west", secret))?;
-    has_condition(east, ACCEPTOR, "Synced", "its Service has no address")?;
-    [0, 1].into_iter().try_for_each(|end| link.assign_address(end, GATEWAY, 1))?;
     for (cluster, peer) in [(east, "west"), (west, "east")] {
         deploy(cluster, &format!("api.svc.{peer}.peer:9001"))?;
+    }
+    require_shared_address(east, west)?;
+
+    guide::commands_print_the_documented_output(east, west, &link)?;
+    east.log("followed the guide");
+
+    east.apply(&acceptor())?;
+    for (cluster, peer) in [(east, "west"), (west, "east")] {
         let exported = json!({"services": [{"name": "api", "namespace": TRANSPARENT, "consumers": [{"peer": peer}]}]});
         cluster.apply_config([config("ExportedServices", SYSTEM, "default", exported)])?;
     }
@@ -56,7 +68,6 @@ fn scenario(east: &Harness, west: &Harness) -> Outcome {
     };
     link.with_contexts(["east", "west"], peer)?;
     east.log("peered");
-    require_shared_address(east, west)?;
     intentions_name_the_peer(east, west)?;
     reaches(west, &format!("http://api.virtual.{TRANSPARENT}.ns.east.peer.consul/"), east)?;
     reaches(east, &format!("http://{TRANSPARENT}_api.virtual.west.consul/"), west)?;
@@ -112,6 +123,11 @@ fn scenario(east: &Harness, west: &Harness) -> Outcome {
     fails(east, REMOTE)?;
     link.with_contexts(["east", "west"], peer)?;
     reaches(east, REMOTE, west)
+}
+
+fn acceptor() -> Value {
+    let spec = json!({"peer": {"secret": {"name": "peering-token", "key": "data", "backend": "kubernetes"}}});
+    config("PeeringAcceptor", SYSTEM, "west", spec)
 }
 
 fn install_operator(fixture: &Fixture) -> Outcome {

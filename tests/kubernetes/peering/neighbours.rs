@@ -71,7 +71,7 @@ fn start_datacenters(harness: &Harness) -> Outcome {
     Ok(())
 }
 
-/// Follows the guide's steps with manifests.
+/// Peers with manifests, as the reference describes it.
 fn establish(harness: &Harness) -> Outcome {
     let spec = json!({"peer": {"secret": {"name": TOKEN_SECRET, "key": "data", "backend": "kubernetes"}}});
     harness.apply(&config("PeeringAcceptor", EAST, WEST, spec.clone()))?;
