@@ -1,14 +1,14 @@
 //! A program registers with the agent at its node's address.
 
-use lictor_tests::manual::code_blocks;
 use serde_json::json;
 
 use super::edit_datacenter;
 use crate::{
     Fixture,
+    guide::Guide,
     harness::{Harness, Outcome, Pod},
     manifests::SYSTEM,
-    plugin, seconds, tutorial,
+    plugin, seconds,
 };
 
 const PAGE: &str = "docs/how-to/kubernetes/node-agents.md";
@@ -17,8 +17,7 @@ const PASSING: &str = "/v1/health/service/orders?passing";
 /// The part of [`serve_their_nodes`] that the default run has time for.
 pub(crate) fn register_a_service(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
-    enable(harness)?;
-    let token = token_of_the_page(harness)?;
+    let token = follow_the_guide(harness)?;
     let agent = harness.eventually("a registration", seconds(90), || register(harness, &token))?;
     wait_for(fixture, PASSING, 1)?;
 
@@ -36,15 +35,16 @@ pub(crate) fn register_a_service(fixture: &Fixture) -> Outcome {
     wait_for(fixture, "/v1/catalog/service/orders", 0)
 }
 
-/// Applies the ConsulACLToken that the manual shows, and returns its token.
-fn token_of_the_page(harness: &Harness) -> Outcome<String> {
-    let page = tutorial::read(PAGE)?;
-    let manifest = code_blocks(&page, "yaml").into_iter().find(|block| block.contains("kind: ConsulACLToken"));
-    let manifest = manifest.ok_or_else(|| format!("{PAGE} shows no ConsulACLToken"))?;
-    harness.apply(&manifest.replace("namespace: consul", &format!("namespace: {SYSTEM}")))?;
+/// Runs the guide's steps and its check. Returns the token that it creates.
+fn follow_the_guide(harness: &Harness) -> Outcome<String> {
+    let mut guide = Guide::open(harness, PAGE)?;
+    guide.replace("-n consul", &format!("-n {SYSTEM}"));
 
-    let read = ["get", "-n", "shop", "secret/orders-token", "-o=go-template={{.data.token | base64decode}}"];
-    harness.eventually("the token's Secret", seconds(30), || harness.kubectl(&read))
+    guide.run("1. Start the agents")?;
+    guide.run("2. Create a token for the program")?;
+    guide.run("Check")?;
+
+    harness.kubectl(&["get", "-n", "shop", "secret/orders-token", "-o=go-template={{.data.token | base64decode}}"])
 }
 
 pub(crate) fn serve_their_nodes(fixture: &Fixture) -> Outcome {

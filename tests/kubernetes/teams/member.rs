@@ -5,11 +5,13 @@ use serde_json::json;
 use super::SHOP;
 use crate::{
     Fixture,
+    guide::Guide,
     harness::Outcome,
     manifests::{self, SYSTEM},
     plugin, seconds,
 };
 
+const PAGE: &str = "docs/how-to/kubernetes/teams.md";
 /// The team's user and its namespace.
 const TEAM: &str = "staging";
 
@@ -33,7 +35,13 @@ pub(crate) fn opens_only_its_own_service(fixture: &Fixture) -> Outcome {
     foreign["spec"]["destination"] = json!({"name": "payments", "namespace": SHOP});
     require_rejection(harness.apply_as(TEAM, [foreign]), "NotPermitted")?;
     require_rejection(harness.as_team(TEAM, &format!("label cdc/dc1 -n {SYSTEM} a=b")).map(drop), "Forbidden")?;
-    plugin::check(harness, &format!("changes -n {SHOP} --as {TEAM}"), 1, "failed to view the namespace shop").map(drop)
+    plugin::check(harness, &format!("changes -n {SHOP} --as {TEAM}"), 1, "failed to view the namespace shop")?;
+
+    // The tutorial has made the namespace a member, which is the guide's first step.
+    let mut guide = Guide::open(harness, PAGE)?;
+    guide.run("2. Give the team its role")?;
+    guide.run("3. Set a quota")?;
+    guide.run("Check")
 }
 
 fn require_rejection(outcome: Outcome, cause: &str) -> Outcome {
