@@ -1,4 +1,4 @@
-//! A Gateway in the hosts' network, as the row "run without a load balancer" of `gateway.md` describes it.
+//! A Gateway in the hosts' network, as the row "run without a load balancer" of `gateway-api.md` describes it.
 
 use serde_json::{Value, json};
 
