@@ -40,8 +40,7 @@ pub(crate) async fn run(
 ) -> Result<(), InjectorError> {
     let (published, credential) = watch::channel(None);
     let tasks = Tasks::new();
-    let [has_cni, uses_multus] =
-        [CNI_VARIABLE, MULTUS_VARIABLE].map(|name| std::env::var(name).is_ok_and(|value| value == "true"));
+
     let lookup = Lookup::new(client.clone(), Arc::new(Https), caches.datacenters.clone());
     let webhook = router::Webhook {
         client: client.clone(),
@@ -50,17 +49,24 @@ pub(crate) async fn run(
         policy,
         authors: authors.clone(),
         image: settings.image.clone(),
-        has_cni,
-        uses_multus,
+        has_cni: is_set(CNI_VARIABLE),
+        uses_multus: is_set(MULTUS_VARIABLE),
     };
+
     let renewing = certificate::run(client, settings.clone(), Arc::new(SystemClock), authors, published);
     let serving = listener::serve(settings, webhook, credential, tasks.clone(), shutdown);
-    let ended = tokio::select! {
+    let result = tokio::select! {
         () = renewing => Ok(()), // Returns only after the webhook server has stopped.
         served = serving => served,
     };
+
     if !tasks.stop(listener::DRAIN_LIMIT).await {
         tracing::warn!("timed out draining injector connections");
     }
-    ended
+
+    result
+}
+
+fn is_set(variable: &str) -> bool {
+    std::env::var(variable).is_ok_and(|value| value == "true")
 }

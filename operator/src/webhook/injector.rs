@@ -1,5 +1,8 @@
 //! The sidecar injector: a mutating admission webhook, served by every replica.
 //!
+//! `decide` determines whether a pod gets a sidecar. `injection` and `network` gather the sidecar's settings, and
+//! `patch` and `containers` turn them into the JSON patch.
+//!
 //! Invariants
 //! - A pod's identity comes from its ServiceAccount, and annotations only select among the services it is bound to.
 //!   Under `inject.naming: Service` or `Namespaced`, the names are fixed in its token's audience instead.
@@ -10,6 +13,7 @@ pub(super) mod annotations;
 mod containers;
 mod decide;
 mod error;
+mod injection;
 mod keys;
 mod listeners;
 mod membership;

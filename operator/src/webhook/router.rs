@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod, ResourceQuota, Service};
 use kube::api::{DynamicObject, ListParams};
 use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
 use kube::{Api, Client, Resource};
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::injector::annotations::INJECT;
@@ -43,21 +44,33 @@ pub(crate) struct Webhook {
     pub uses_multus: bool,
 }
 
+/// Why the pod's namespace could not be read from the API server.
+#[derive(Debug, thiserror::Error)]
+enum NamespaceError {
+    #[error(transparent)]
+    TimedOut(#[from] Elapsed),
+    #[error(transparent)]
+    Api(#[from] kube::Error),
+}
+
 /// The routes for pods that have an inject annotation, for pods of labelled namespaces, and for validation.
 pub(super) fn router(webhook: Webhook) -> Router {
-    type Shared = State<Arc<Webhook>>;
-    type Body = Json<AdmissionReview<Pod>>;
     Router::new()
         .route("/validate", crate::webhook::policy_admission::route(webhook.client.clone(), webhook.policy.clone()))
-        .route("/inject", post(|State(it): Shared, Json(body): Body| async move { it.admit(body, false).await }))
-        .route(
-            "/inject/namespace",
-            post(|State(it): Shared, Json(body): Body| async move { it.admit(body, true).await }),
-        )
+        .route("/inject", post(inject_annotated))
+        .route("/inject/namespace", post(inject_labelled))
         .route("/record/{secret}", super::authors::route(webhook.authors.clone()))
         .route("/validate/service", post(validate_service))
         .route("/validate/datacenter", post(validate_datacenter))
         .with_state(Arc::new(webhook))
+}
+
+async fn inject_annotated(State(webhook): State<Arc<Webhook>>, Json(body): Json<AdmissionReview<Pod>>) -> Response {
+    webhook.admit(body, false).await
+}
+
+async fn inject_labelled(State(webhook): State<Arc<Webhook>>, Json(body): Json<AdmissionReview<Pod>>) -> Response {
+    webhook.admit(body, true).await
 }
 
 async fn validate_service(State(webhook): State<Arc<Webhook>>, Json(body): Json<AdmissionReview<Service>>) -> Response {
@@ -77,7 +90,10 @@ async fn validate_datacenter(Json(body): Json<AdmissionReview<DynamicObject>>) -
 
 fn allow<T: Resource>(request: &AdmissionRequest<T>, started: Instant, warnings: Vec<String>) -> Response {
     let mut response = AdmissionResponse::from(request);
-    response.warnings = Some(warnings).filter(|warnings| !warnings.is_empty());
+    if !warnings.is_empty() {
+        response.warnings = Some(warnings);
+    }
+
     METRICS.admitted("validate", started, &response);
     Json(response.into_review()).into_response()
 }
@@ -94,7 +110,9 @@ impl Webhook {
             Ok(request) => request,
             Err(error) => return invalid(error),
         };
-        let (started, mut response) = (Instant::now(), AdmissionResponse::from(&request));
+
+        let started = Instant::now();
+        let mut response = AdmissionResponse::from(&request);
         if let Some(pod) = &request.object {
             let namespace = request.namespace.as_deref().unwrap_or_default();
             response = match self.namespace(namespace, is_labelled).await {
@@ -102,26 +120,32 @@ impl Webhook {
                 Err(error) => response.deny(format!("failed to read namespace {namespace:?}; try again: {error}")),
             };
         }
+
         METRICS.admitted("inject", started, &response);
         Json(response.into_review()).into_response()
     }
 
     /// The namespace from the cache, or from the API server if the cache is behind.
-    async fn namespace(&self, name: &str, is_labelled: bool) -> Result<Arc<CachedNamespace>, String> {
-        let is_current =
-            |it: &Arc<CachedNamespace>| !is_labelled || it.labels.get(INJECT).is_some_and(|it| it == "enabled");
-        if let Some(cached) = self.caches.namespaces.get("", name).filter(is_current) {
-            return Ok(cached);
+    async fn namespace(&self, name: &str, is_labelled: bool) -> Result<Arc<CachedNamespace>, NamespaceError> {
+        if let Some(cached) = self.caches.namespaces.get("", name) {
+            // A copy without the label that the API server has just seen would leave the pod without its sidecar.
+            let has_label = cached.labels.get(INJECT).is_some_and(|value| value == "enabled");
+            if has_label || !is_labelled {
+                return Ok(cached);
+            }
         }
-        let live = timeout(READ_LIMIT, Api::<Namespace>::all(self.client.clone()).get(name)).await;
-        let live = live.map_err(|elapsed| elapsed.to_string())?.map_err(|error| error.to_string())?;
+
+        let live = timeout(READ_LIMIT, Api::<Namespace>::all(self.client.clone()).get(name)).await??;
         Ok(Arc::new((&live).into()))
     }
 
+    /// Decides on the pod, after waiting up to [`SERVICE_WAIT`] for a Service that would change the result.
     async fn review(&self, pod: &Pod, namespace: &CachedNamespace) -> Review {
-        let (datacenters, deadline) = (self.caches.datacenters.all(), Instant::now() + SERVICE_WAIT);
+        let datacenters = self.caches.datacenters.all();
+        let deadline = Instant::now() + SERVICE_WAIT;
         let has_cpu_quota =
             pod.spec.as_ref().is_some_and(depends_on_quota) && self.has_cpu_quota(&namespace.name).await;
+
         let mut changes = self.caches.services.changes();
         loop {
             let services = self.caches.services.in_namespace(&namespace.name);
@@ -132,23 +156,27 @@ impl Webhook {
                 ..AdmissionContext::new(&datacenters, namespace, &services, &self.image)
             };
             let decision = review_with(pod, &context, &Observed::default());
-            if !decision.review.awaits_service
-                || Instant::now() >= deadline
-                || timeout_at(deadline, changes.next()).await.is_err()
-            {
-                return match self.observe(&decision, &namespace.name).await {
-                    Some(observed) => review_with(pod, &context, &observed).review,
-                    None => decision.review,
-                };
+
+            let may_wait = decision.review.awaits_service && Instant::now() < deadline;
+            if may_wait && timeout_at(deadline, changes.next()).await.is_ok() {
+                continue;
             }
+
+            // The first decision names the services to look up. The second takes the servers' response into account.
+            return match self.observe(&decision, &namespace.name).await {
+                Some(observed) => review_with(pod, &context, &observed).review,
+                None => decision.review,
+            };
         }
     }
 
     /// What the servers store about the services that `decision` gives a pod.
     async fn observe(&self, decision: &Decision<'_>, namespace: &str) -> Option<Observed> {
         let Verdict::Inject { services, .. } = &decision.review.verdict else { return None };
+
         let subject = Subject { namespace, services, needs_mode: decision.is_exposed };
         let mut observed = self.lookup.observe(decision.datacenter?, subject).await;
+
         // The leader is about to release the names of a deleted namespace.
         observed.claims.retain(|_, owner| owner == namespace || self.caches.namespaces.get("", owner).is_some());
         Some(observed)
@@ -161,23 +189,31 @@ impl Webhook {
             tracing::warn!(namespace, "failed to list ResourceQuotas; giving the sidecar a CPU limit");
             return true;
         };
+
         quotas.iter().filter_map(|quota| quota.spec.as_ref()?.hard.as_ref()).any(|hard| hard.contains_key("limits.cpu"))
     }
 }
 
+/// Completes `response` with the warnings, and with the rejection or the patch.
 fn respond(mut response: AdmissionResponse, namespace: &str, review: Review) -> AdmissionResponse {
-    response.warnings = Some(review.warnings).filter(|warnings| !warnings.is_empty());
+    if !review.warnings.is_empty() {
+        response.warnings = Some(review.warnings);
+    }
+
     if let Verdict::Refuse(error) = review.verdict {
         tracing::info!(namespace, %error, "rejected pod");
         let mut response = response.deny(error);
         response.result.code = StatusCode::FORBIDDEN.as_u16();
         return response;
     }
+
     if review.patch.0.is_empty() {
         return response;
     }
-    let patched = response.clone().with_patch(review.patch);
-    patched.unwrap_or_else(|error| response.deny(format!("failed to serialize the sidecar patch: {error}")))
+    match response.clone().with_patch(review.patch) {
+        Ok(patched) => patched,
+        Err(error) => response.deny(format!("failed to serialize the sidecar patch: {error}")),
+    }
 }
 
 #[cfg(test)]

@@ -4,12 +4,12 @@
 //! `postStart` hook is newer too, and is used only with the operator's own image (decision 0072).
 
 use k8s_openapi::api::core::v1::{
-    Capabilities, Container, ExecAction, Lifecycle, LifecycleHandler, PodSpec, Probe, SeccompProfile, SecurityContext,
-    VolumeMount,
+    Capabilities, Container, ContainerPort, EnvVar, ExecAction, Lifecycle, LifecycleHandler, PodSpec, Probe,
+    SeccompProfile, SecurityContext, VolumeMount,
 };
 use lictor_redirect::RedirectConfig;
 
-use super::decide::Injection;
+use super::injection::Injection;
 use super::ports::http_variable;
 use super::probes::health_get;
 use crate::k8s::container::{BINARY, IDENTITY_DIRECTORY, confined, document, login_variables, port};
@@ -30,19 +30,11 @@ const PLACEHOLDER_PORT: u16 = 9;
 
 /// The sidecar: an init container with `restartPolicy: Always`.
 pub(super) fn sidecar(injection: &Injection<'_>, spec: &PodSpec) -> Container {
-    let mut env = login_variables(injection.server_ca);
-    env.push(document(lictor_pod::CONFIG_VARIABLE, &injection.config));
-    env.extend(injection.redirect.iter().map(|rules| document(lictor_redirect::CONFIG_VARIABLE, rules)));
-    env.extend(injection.config.http_port.map(http_variable));
-    let mesh = inbound_ports(injection.services.list.len()).enumerate();
-    let mut ports: Vec<_> = mesh.map(|(index, number)| port(&format!("lictor-mesh-{index}"), number.into())).collect();
-    ports.push(port("lictor-health", HEALTH_PORT.into()));
-    ports.extend(injection.config.metrics.iter().map(|metrics| port("lictor-metrics", metrics.port.into())));
     Container {
         restart_policy: Some("Always".to_owned()),
         args: Some(arguments(injection, spec)),
-        env: Some(env),
-        ports: Some(ports),
+        env: Some(variables(injection)),
+        ports: Some(container_ports(injection)),
         startup_probe: (!injection.starts_fast).then(|| probe("/started", 1, START_LIMIT_SECONDS)),
         readiness_probe: Some(probe("/ready", 3, 3)),
         lifecycle: Some(Lifecycle {
@@ -60,6 +52,7 @@ pub(super) fn sidecar(injection: &Injection<'_>, spec: &PodSpec) -> Container {
 pub(super) fn net(injection: &Injection<'_>, rules: &RedirectConfig) -> Container {
     let only = |name: &str| Some(vec![name.to_owned()]);
     let capabilities = Some(Capabilities { add: only("NET_ADMIN"), drop: only("ALL") });
+
     Container {
         args: Some(vec!["redirect".to_owned(), "apply".to_owned()]),
         env: Some(vec![document(lictor_redirect::CONFIG_VARIABLE, rules)]),
@@ -91,6 +84,34 @@ fn base(name: &str, injection: &Injection<'_>) -> Container {
     }
 }
 
+fn variables(injection: &Injection<'_>) -> Vec<EnvVar> {
+    let mut variables = login_variables(injection.server_ca);
+    variables.push(document(lictor_pod::CONFIG_VARIABLE, &injection.config));
+
+    if let Some(rules) = &injection.redirect {
+        variables.push(document(lictor_redirect::CONFIG_VARIABLE, rules));
+    }
+    if let Some(port) = injection.config.http_port {
+        variables.push(http_variable(port));
+    }
+
+    variables
+}
+
+fn container_ports(injection: &Injection<'_>) -> Vec<ContainerPort> {
+    let mut ports = Vec::new();
+    for (index, number) in inbound_ports(injection.services.list.len()).enumerate() {
+        ports.push(port(&format!("lictor-mesh-{index}"), number.into()));
+    }
+
+    ports.push(port("lictor-health", HEALTH_PORT.into()));
+    if let Some(metrics) = &injection.config.metrics {
+        ports.push(port("lictor-metrics", metrics.port.into()));
+    }
+
+    ports
+}
+
 fn arguments(injection: &Injection<'_>, spec: &PodSpec) -> Vec<String> {
     let mut args = vec![
         "sidecar".to_owned(),
@@ -98,18 +119,31 @@ fn arguments(injection: &Injection<'_>, spec: &PodSpec) -> Vec<String> {
         format!("-server-address={}:{RPC_PORT}", Names::new(injection.datacenter).server_host()),
         format!("-login-token-file={IDENTITY_DIRECTORY}/token"),
     ];
-    let services = injection.services.list.iter();
-    args.extend(services.map(|it| format!("-service={}:{}", it.name, it.port.unwrap_or(PLACEHOLDER_PORT))));
-    args.extend(injection.upstreams.iter().map(|upstream| format!("-upstream={upstream}")));
+
+    for service in &injection.services.list {
+        args.push(format!("-service={}:{}", service.name, service.port.unwrap_or(PLACEHOLDER_PORT)));
+    }
+    for upstream in &injection.upstreams {
+        args.push(format!("-upstream={upstream}"));
+    }
+
     // An older sidecar does not find these ports in its variable.
-    args.extend(injection.config.http_port.map(|port| format!("-http-address=127.0.0.1:{port}")));
-    args.extend(injection.config.dns_port.map(|port| format!("-dns-address=127.0.0.1:{port}")));
+    if let Some(port) = injection.config.http_port {
+        args.push(format!("-http-address=127.0.0.1:{port}"));
+    }
+    if let Some(port) = injection.config.dns_port {
+        args.push(format!("-dns-address=127.0.0.1:{port}"));
+    }
+
     let grace = grace_seconds(spec);
     let drain = grace - STOP_SECONDS.min(grace / 5);
     if drain != DEFAULT_DRAIN_SECONDS {
         args.push(format!("-drain-seconds={drain}"));
     }
-    args.extend(injection.workers.map(|count| format!("-worker-threads={count}")));
+    if let Some(count) = injection.workers {
+        args.push(format!("-worker-threads={count}"));
+    }
+
     args
 }
 

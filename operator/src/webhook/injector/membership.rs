@@ -24,26 +24,38 @@ pub(crate) fn choose_datacenter<'a>(
 ) -> Result<&'a ConsulDatacenter, AdmissionError> {
     let live: Vec<&ConsulDatacenter> =
         all.iter().map(AsRef::as_ref).filter(|datacenter| datacenter.metadata.deletion_timestamp.is_none()).collect();
-    let list = |datacenters: &[&ConsulDatacenter]| {
-        let mut there: Vec<_> = datacenters.iter().map(|datacenter| full_name(datacenter)).collect();
-        there.sort();
-        there.join(", ")
-    };
     if live.is_empty() {
         return Err(AdmissionError::NoDatacenter);
     }
+
     let mut candidates = live.clone();
     if let Some(requested) = requested.or(namespace.annotations.get(DATACENTER).map(|name| name.trim())) {
         candidates.retain(|datacenter| full_name(datacenter) == requested || datacenter.name_any() == requested);
         if candidates.is_empty() {
-            return Err(AdmissionError::UnknownDatacenter { requested: requested.to_owned(), there: list(&live) });
+            return Err(AdmissionError::UnknownDatacenter {
+                requested: requested.to_owned(),
+                there: list_names(&live),
+            });
         }
     }
-    let members = candidates.iter().copied().filter(|it| it.spec.inject.is_member(&namespace.name, &namespace.labels));
-    match (members.min_by(|one, other| oldest_first(one, other)), &candidates[..]) {
-        (Some(one), _) | (None, &[one]) => Ok(one),
-        (None, _) => Err(AdmissionError::Ambiguous { there: list(&candidates) }),
+
+    let is_member =
+        |datacenter: &&ConsulDatacenter| datacenter.spec.inject.is_member(&namespace.name, &namespace.labels);
+    if let Some(oldest) = candidates.iter().copied().filter(is_member).min_by(|one, other| oldest_first(one, other)) {
+        return Ok(oldest);
     }
+
+    match candidates[..] {
+        // `permit` rejects the pod later, with a message that names the fix.
+        [only] => Ok(only),
+        _ => Err(AdmissionError::Ambiguous { there: list_names(&candidates) }),
+    }
+}
+
+fn list_names(datacenters: &[&ConsulDatacenter]) -> String {
+    let mut names: Vec<_> = datacenters.iter().map(|datacenter| full_name(datacenter)).collect();
+    names.sort();
+    names.join(", ")
 }
 
 /// Turns the short names of `services` into mesh names.
@@ -56,12 +68,15 @@ pub(super) fn qualify(
 ) {
     let spec = &account.datacenter.spec;
     if spec.naming() == Naming::Namespaced {
-        services.list.iter_mut().for_each(|service| service.name = namespaced::join(&namespace.name, &service.name));
+        for service in &mut services.list {
+            service.name = namespaced::join(&namespace.name, &service.name);
+        }
         return;
     }
     if !services.is_name_incidental || !spec.inject.selects(&namespace.name, &namespace.labels) {
         return;
     }
+
     // The name changes only where the login would fail, so no pod that works is renamed.
     let name = &mut services.list[0].name;
     let cause = match account.check_name(name, observed) {
@@ -72,6 +87,7 @@ pub(super) fn qualify(
         }
         Err(NameError::Outside { .. }) => "has an instance outside Kubernetes".to_owned(),
     };
+
     let qualified = format!("{name}-{}", namespace.name);
     if is_service_name(&qualified) {
         let fix = format!("use that name in intentions, or choose one with the annotation {SERVICES}");
@@ -87,13 +103,19 @@ pub(super) fn permit(
     namespace: &CachedNamespace,
     observed: &Observed,
 ) -> Result<String, AdmissionError> {
-    let (datacenter, CachedNamespace { name: namespace, labels, .. }) = (account.datacenter, namespace);
+    let datacenter = account.datacenter;
+    let CachedNamespace { name: namespace, labels, .. } = namespace;
     if !datacenter.spec.inject.is_member(namespace, labels) {
-        let (datacenter, binding) = (full_name(datacenter), account.binding(services));
-        return Err(AdmissionError::Namespace { namespace: namespace.clone(), datacenter, binding });
+        return Err(AdmissionError::Namespace {
+            namespace: namespace.clone(),
+            datacenter: full_name(datacenter),
+            binding: account.binding(services),
+        });
     }
-    let (mut audience, is_selected) =
-        (Names::new(datacenter).audience(), datacenter.spec.inject.selects(namespace, labels));
+
+    let mut audience = Names::new(datacenter).audience();
+    let is_selected = datacenter.spec.inject.selects(namespace, labels);
+    let may_provide = |service: &str| account.is_bound(service) || (is_selected && service == account.name);
     // A namespace that has only bindings stays limited to them, whatever the naming.
     if is_selected && datacenter.spec.naming() != Naming::ServiceAccount {
         let mut sorted = services.to_vec();
@@ -101,9 +123,7 @@ pub(super) fn permit(
         audience = format!("{audience}/services/{}", sorted.join(","));
     } else if account.name == "default" {
         return Err(AdmissionError::DefaultAccount);
-    } else if let Some(service) =
-        services.iter().find(|it| !(account.is_bound(it) || is_selected && **it == account.name))
-    {
+    } else if let Some(service) = services.iter().find(|service| !may_provide(service)) {
         return Err(AdmissionError::Service {
             service: (*service).to_owned(),
             account: account.name.to_owned(),
@@ -112,7 +132,11 @@ pub(super) fn permit(
             binding: account.binding(&[service]),
         });
     }
-    services.iter().try_for_each(|service| account.check_name(service, observed))?;
+
+    for service in services {
+        account.check_name(service, observed)?;
+    }
+
     Ok(audience)
 }
 

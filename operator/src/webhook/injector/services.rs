@@ -63,16 +63,28 @@ pub(super) struct Sources<'a> {
     pub upstreams: &'a [Upstream],
 }
 
+impl Services {
+    /// The main ports, and then the extra ones.
+    fn ports(&self) -> impl Iterator<Item = u16> {
+        self.list.iter().filter_map(|service| service.port).chain(self.extra_ports.iter().copied())
+    }
+}
+
 /// Determines the pod's services, with their short names.
 pub(super) fn read(annotations: &mut Annotations<'_>, sources: &Sources<'_>) -> Result<Services, AdmissionError> {
-    let by_service = sources.naming != Naming::ServiceAccount;
+    let is_named_by_service = sources.naming != Naming::ServiceAccount;
     let selecting = selecting(sources.services, sources.labels);
-    let requested = if by_service { annotations.get("kubernetes-service") } else { None };
+
+    // The Kubernetes Service that the name and the port may come from.
+    let requested = if is_named_by_service { annotations.get("kubernetes-service") } else { None };
     let chosen = match requested {
         Some(requested) => selecting.iter().copied().find(|service| service.name == requested.value),
-        None => choose(&selecting, service_account(sources.spec), sources.naming == Naming::Namespaced)
-            .filter(|_| by_service),
+        None if is_named_by_service => {
+            choose(&selecting, service_account(sources.spec), sources.naming == Naming::Namespaced)
+        }
+        None => None,
     };
+
     let mut provided = Services {
         target_ports: selecting.iter().flat_map(|service| target_ports(service, sources.spec)).collect(),
         kubernetes_service: chosen.map(|service| service.name.clone()),
@@ -80,29 +92,39 @@ pub(super) fn read(annotations: &mut Annotations<'_>, sources: &Sources<'_>) -> 
     };
     let key = match annotations.exact(SERVICES) {
         Some(listed) => {
-            provided.list =
-                listed.entries().map(|entry| entry_of(listed, entry, sources.spec)).collect::<Result<_, _>>()?;
+            for entry in listed.entries() {
+                provided.list.push(parse_entry(listed, entry, sources.spec)?);
+            }
             listed.key
         }
         None => read_consul(annotations, sources, requested, &mut provided)?,
     };
+
     if provided.list.is_empty() {
         return Err(AdmissionError::annotation(key, "the list is empty: name at least one service"));
     }
-    let mut annotated = provided.list.iter().filter_map(|service| service.port).chain(provided.extra_ports.clone());
-    annotated.try_for_each(|port| check_unreserved(key, port))?;
+    for port in provided.ports() {
+        check_unreserved(key, port)?;
+    }
+
     let lacks_port = provided.list.iter().any(|service| service.port.is_none());
     let is_alone = provided.list.len() == 1;
     for service in provided.list.iter_mut().filter(|service| service.port.is_none()) {
-        let namesake = selecting.iter().copied().find(|it| by_service && it.name == service.name);
-        service.port = default_port(requested.and(chosen).or(namesake).or(chosen), &selecting, sources);
+        let namesake = selecting.iter().copied().find(|other| is_named_by_service && other.name == service.name);
+        // A Service that the annotation requests comes before the namesake, and one that was only chosen after it.
+        let preferred = requested.and(chosen).or(namesake).or(chosen);
+        service.port = default_port(preferred, &selecting, sources);
+
+        // Only a pod's single service may be a pure client.
         if service.port.is_none() && !is_alone {
             return Err(AdmissionError::NoPort { service: service.name.clone() });
         }
     }
+
     let would_change =
-        if by_service { lacks_port || provided.is_name_derived } else { provided.list[0].port.is_none() };
+        if is_named_by_service { lacks_port || provided.is_name_derived } else { provided.list[0].port.is_none() };
     provided.awaits_service = selecting.is_empty() && would_change;
+
     check(key, &provided, sources.upstreams)?;
     Ok(provided)
 }
@@ -117,7 +139,9 @@ pub(super) fn meta(
     annotations: &mut Annotations<'_>,
     naming: Naming,
 ) -> Result<BTreeMap<String, String>, AdmissionError> {
-    let (mut meta, pairs_max) = (BTreeMap::new(), META_PAIRS_MAX - usize::from(naming == Naming::Namespaced));
+    let pairs_max = META_PAIRS_MAX - usize::from(naming == Naming::Namespaced);
+
+    let mut meta = BTreeMap::new();
     for (name, Annotation { key, value }) in annotations.starting_with("service-meta-") {
         let is_legal = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         if name.is_empty() || !is_legal || name.starts_with("consul-") {
@@ -129,6 +153,7 @@ pub(super) fn meta(
             meta.insert(name.to_owned(), value.to_owned());
         }
     }
+
     Ok(meta)
 }
 
@@ -156,10 +181,10 @@ pub(super) fn used_twice(key: &str, what: &str) -> AdmissionError {
 }
 
 /// `web:8080`, `web:http` with a named port, or `web` for the default port.
-fn entry_of(listed: Annotation<'_>, entry: &str, spec: &PodSpec) -> Result<Service, AdmissionError> {
+fn parse_entry(listed: Annotation<'_>, entry: &str, spec: &PodSpec) -> Result<Service, AdmissionError> {
     let (name, port) = entry.split_once(':').map_or((entry, None), |(name, port)| (name, Some(port)));
     let name = service_name(listed.key, name)?;
-    Ok(Service { name, port: port.map(|port| port_of(listed, port, spec)).transpose()? })
+    Ok(Service { name, port: port.map(|port| parse_port(listed, port, spec)).transpose()? })
 }
 
 /// Reads consul-k8s' annotations for names and ports into `provided`. Returns the key to name in errors.
@@ -169,23 +194,29 @@ fn read_consul<'a>(
     requested: Option<Annotation<'a>>,
     provided: &mut Services,
 ) -> Result<&'a str, AdmissionError> {
-    let named = annotations.get("connect-service").filter(|it| it.entries().next().is_some()).or(requested);
+    let named = annotations.get("connect-service").filter(|named| named.entries().next().is_some()).or(requested);
     let names = match named {
         Some(named) => named.entries().map(|name| service_name(named.key, name)).collect::<Result<_, _>>()?,
         None => vec![default_name(annotations, sources, provided)?],
     };
     provided.is_name_derived = named.is_none() && sources.naming != Naming::ServiceAccount;
+
     let listed = annotations.get("connect-service-port");
     let mut ports: Vec<u16> = match listed {
-        Some(listed) => listed.entries().map(|port| port_of(listed, port, sources.spec)).collect::<Result<_, _>>()?,
+        Some(listed) => {
+            listed.entries().map(|port| parse_port(listed, port, sources.spec)).collect::<Result<_, _>>()?
+        }
         None => Vec::new(),
     };
+
     let key = listed.or(named).map_or(SERVICES, |annotation| annotation.key);
     if names.len() > 1 && names.len() != ports.len() {
-        let (names, ports) = (names.len(), ports.len());
-        let problem = format!("there are {names} services and {ports} ports: give one port for each service");
+        let problem =
+            format!("there are {} services and {} ports: give one port for each service", names.len(), ports.len());
         return Err(AdmissionError::annotation(key, problem));
     }
+
+    // A single service may list several ports, of which one is its main port.
     if names.len() == 1 {
         let is_candidate = |port: &u16| ports.is_empty() || ports.contains(port);
         let parse = |port: &str| resolve_port(sources.spec, port).filter(is_candidate);
@@ -194,11 +225,13 @@ fn read_consul<'a>(
         provided.extra_ports = ports.iter().copied().filter(|port| Some(*port) != main).collect();
         ports = main.into_iter().collect();
     }
+
     let service = |(position, name)| Service { name, port: ports.get(position).copied() };
     provided.list = names.into_iter().enumerate().map(service).collect();
     Ok(key)
 }
 
+/// The name of a service that no annotation names.
 fn default_name(
     annotations: &mut Annotations<'_>,
     sources: &Sources<'_>,
@@ -206,11 +239,15 @@ fn default_name(
 ) -> Result<String, AdmissionError> {
     let account = service_account(sources.spec);
     if sources.naming == Naming::ServiceAccount {
-        return is_service_name(account)
-            .then(|| account.to_owned())
-            .ok_or_else(|| AdmissionError::AccountName(account.to_owned()));
+        if !is_service_name(account) {
+            return Err(AdmissionError::AccountName(account.to_owned()));
+        }
+        return Ok(account.to_owned());
     }
-    let (selecting, namesake) = (provided.kubernetes_service.as_deref(), namesake(sources.services, account));
+
+    // A Service has the account's name, but another one selects the pod.
+    let selecting = provided.kubernetes_service.as_deref();
+    let namesake = namesake(sources.services, account);
     match selecting.filter(|name| namesake.is_some() && *name != account) {
         Some(_) if sources.naming == Naming::Namespaced => return Ok(account.to_owned()),
         // Running pods have this name, and their intentions use it.
@@ -220,11 +257,14 @@ fn default_name(
         )),
         None => {}
     }
+
+    // Each candidate in the order of preference, and whether it is incidental.
     let own_account = Some(account).filter(|account| *account != "default");
     let chosen = selecting.into_iter().chain(own_account).map(|name| (name, false));
     let labelled = NAME_LABELS.iter().filter_map(|key| Some((sources.labels.get(*key)?.as_str(), sources.is_job)));
     let containers = sources.spec.containers.iter().map(|container| (container.name.as_str(), true));
     let mut candidates = chosen.chain(labelled).chain(containers);
+
     let (name, is_incidental) = candidates.find(|(name, _)| is_service_name(name)).unwrap_or_default();
     provided.is_name_incidental = is_incidental;
     service_name(SERVICES, name)
@@ -233,7 +273,9 @@ fn default_name(
 /// The first target port of `preferred`, else the first container port, else a target port of another Service.
 fn default_port(preferred: Option<&CachedService>, selecting: &[&CachedService], sources: &Sources<'_>) -> Option<u16> {
     let first_target = |service: &CachedService| target_ports(service, sources.spec).next();
-    let names_upstream = |port: &u16| sources.upstreams.iter().any(|it| it.has_named_port && it.port == *port);
+    let names_upstream =
+        |port: &u16| sources.upstreams.iter().any(|upstream| upstream.has_named_port && upstream.port == *port);
+
     preferred
         .and_then(first_target)
         .or_else(|| tcp_ports(sources.spec).find(|port| !names_upstream(port)))
@@ -243,18 +285,26 @@ fn default_port(preferred: Option<&CachedService>, selecting: &[&CachedService],
 /// The ports of the pod that `service` leads to, except those with the sidecar's metrics.
 fn target_ports(service: &CachedService, spec: &PodSpec) -> impl Iterator<Item = u16> {
     let targets = service.ports.iter().filter_map(move |port| resolve_target(spec, &port.target));
-    targets.filter(move |port| ![HEALTH_PORT, METRICS_PORT].contains(port) || tcp_ports(spec).any(|it| it == *port))
+    targets.filter(move |port| {
+        ![HEALTH_PORT, METRICS_PORT].contains(port) || tcp_ports(spec).any(|declared| declared == *port)
+    })
 }
 
+/// Checks the number of services, and that no name or port is used twice.
 fn check(key: &str, provided: &Services, upstreams: &[Upstream]) -> Result<(), AdmissionError> {
     if provided.list.len() > SERVICES_MAX {
         return Err(AdmissionError::annotation(key, format!("a pod may have at most {SERVICES_MAX} services")));
     }
-    let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
-    if let Some(twice) = provided.list.iter().find(|service| !names.insert(&service.name)) {
-        return Err(used_twice(key, &format!("service {:?}", twice.name)));
+
+    let mut names = BTreeSet::new();
+    for service in &provided.list {
+        if !names.insert(&service.name) {
+            return Err(used_twice(key, &format!("service {:?}", service.name)));
+        }
     }
-    for port in provided.list.iter().filter_map(|service| service.port).chain(provided.extra_ports.iter().copied()) {
+
+    let mut ports = BTreeSet::new();
+    for port in provided.ports() {
         if !ports.insert(port) {
             return Err(used_twice(key, &format!("port {port}")));
         }
@@ -263,10 +313,11 @@ fn check(key: &str, provided: &Services, upstreams: &[Upstream]) -> Result<(), A
             return Err(used_twice(&upstream.key, &what));
         }
     }
+
     Ok(())
 }
 
-fn port_of(annotation: Annotation<'_>, port: &str, spec: &PodSpec) -> Result<u16, AdmissionError> {
+fn parse_port(annotation: Annotation<'_>, port: &str, spec: &PodSpec) -> Result<u16, AdmissionError> {
     let expected = "expected a number from 1 to 65535 or the name of a container port";
     resolve_port(spec, port).ok_or_else(|| annotation.error(format!("invalid port {port:?}: {expected}")))
 }
