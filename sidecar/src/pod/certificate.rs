@@ -61,6 +61,7 @@ pub(crate) async fn watch_roots(
         if last_index.replace(index).is_some_and(|last| last != index) {
             maybe_restored();
         }
+
         match answer {
             Answer::CaRoots(Some(roots)) => {
                 publisher.send_if_modified(|current| {
@@ -76,6 +77,7 @@ pub(crate) async fn watch_roots(
             _ => tracing::error!("unexpected response to CA roots query"),
         }
     };
+
     watcher.follow("mesh roots", Query::CaRoots, Consistency::Default, observe).await;
 }
 
@@ -91,13 +93,21 @@ pub fn renew_leaf(
     Box::pin(async move {
         let (latest, mut roots) = watch::channel(None);
         let watching = watch_roots(watcher.clone(), latest, || ());
+
         let renewing = async move {
-            let Some(first) = roots.wait_for(Option::is_some).await.ok().and_then(|it| it.clone()) else { return };
-            match first.trust_domain.parse().and_then(|it| SpiffeId::service(&it, &datacenter, service.as_str())) {
+            let Some(first) = roots.wait_for(Option::is_some).await.ok().and_then(|roots| roots.clone()) else {
+                return;
+            };
+            match first
+                .trust_domain
+                .parse()
+                .and_then(|domain| SpiffeId::service(&domain, &datacenter, service.as_str()))
+            {
                 Ok(id) => Leaf { service, id, watcher, clock, roots, publisher }.run().await,
                 Err(error) => tracing::error!(%service, %error, "the service cannot have a certificate"),
             }
         };
+
         tokio::join!(watching, renewing);
     })
 }
@@ -120,10 +130,12 @@ impl Leaf {
         loop {
             let are_new = self.roots.has_changed().unwrap_or_default();
             let roots = self.current_roots().await;
+
             // Trust new roots before signing, which may be slow: peers already present certificates issued under them.
-            if let Some(active) = current.as_mut().filter(|_| are_new) {
+            if are_new && let Some(active) = &mut current {
                 self.trust(active, &roots);
             }
+
             match self.sign(&roots).await {
                 Ok(credential) => {
                     failures = 0;
@@ -133,14 +145,15 @@ impl Leaf {
                     current = Some(credential);
                 }
                 Err(error) => {
-                    let valid = current.as_ref().is_some_and(|active| active.chain().not_after() > self.clock.now());
-                    tracing::warn!(service = %self.service, %error, attempt = failures + 1, still_valid = valid,
+                    let is_valid = current.as_ref().is_some_and(|active| active.chain().not_after() > self.clock.now());
+                    tracing::warn!(service = %self.service, %error, attempt = failures + 1, still_valid = is_valid,
                         "failed to obtain leaf certificate; retrying");
                     self.watcher.pause_before_retry(failures).await;
                     failures = failures.saturating_add(1);
                     continue;
                 }
             }
+
             if let Some(active) = &mut current {
                 self.until_renewal(active, &roots.active_root_id).await;
             }
@@ -158,30 +171,36 @@ impl Leaf {
     /// Waits for the renewal time of a certificate issued under `root`, applying root changes in the meantime.
     async fn until_renewal(&mut self, active: &mut Credential, root: &str) {
         let chain = active.chain();
-        let (begin, end, jitter) = (chain.not_before(), chain.not_after(), self.watcher.rng.next_u64());
-        let mut moment = renewal_moment(begin, end, self.clock.now(), jitter);
+        let jitter = self.watcher.rng.next_u64();
+        let mut moment = renewal_moment(chain.not_before(), chain.not_after(), self.clock.now(), jitter);
+
         loop {
             let now = self.clock.now();
             let left = moment.duration_since(now).unwrap_or_default();
             if left.is_zero() {
                 return;
             }
+
             tokio::select! {
                 () = tokio::time::sleep(left.min(CLOCK_STEP)) => {}
                 changed = self.roots.changed() => {
+                    // The roots watcher has exited, so the sidecar is shutting down.
                     if changed.is_err() {
                         std::future::pending::<()>().await;
                     }
+
                     let roots = self.current_roots().await;
                     // Trust new roots immediately so that no peer is rejected. Our own renewal can wait.
                     self.trust(active, &roots);
+
                     if roots.active_root_id == root {
                         continue;
                     }
-                    if roots.roots.iter().all(|it| it.id != root) {
+                    if roots.roots.iter().all(|other| other.id != root) {
                         tracing::warn!(service = %self.service, "the leaf certificate's root is gone; replacing it");
                         return;
                     }
+
                     let spread = self.watcher.rng.below(ROOT_SPREAD.as_millis() as u64);
                     moment = moment.min(now + Duration::from_millis(spread));
                     tracing::info!(service = %self.service, "CA root rotated; scheduling leaf certificate renewal");
@@ -201,18 +220,22 @@ impl Leaf {
         }
     }
 
+    /// Generates a key, and has the servers sign it.
     async fn sign(&self, roots: &CaRoots) -> Result<Credential, LeafError> {
         // The trust domain may have changed since login.
         let trust_domain = roots.trust_domain.parse().map_err(MaterialError::from)?;
         let id = self.id.clone().in_domain(&trust_domain);
         let request = SigningRequest::create(&id)?;
+
         let operation =
             Operation::SignLeaf(SignLeaf { service: self.service.clone(), csr: request.csr_pem.clone().into_bytes() });
         let leaf = signed(&self.watcher, &id, operation).await?;
         let credential = Credential::from_pem(&leaf.chain_pem, &request.key_pem, &roots.pem(), self.clock.now())?;
+
         if *credential.id() != id {
             return Err(LeafError::NotTheLeaf(id));
         }
+
         Ok(credential)
     }
 }
@@ -228,6 +251,7 @@ pub(crate) async fn signed(
         SIGN_LIMIT,
         lictor_rpc::forward::in_background(watcher.datacenter.operate(&token, operation)),
     );
+
     match signing.await.map_err(|_| LeafError::TimedOut)?? {
         Report::Leaf(leaf) => Ok(leaf),
         _ => Err(LeafError::NotTheLeaf(id.clone())),

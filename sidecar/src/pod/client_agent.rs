@@ -35,6 +35,8 @@ pub(crate) fn start(
     let identity = AgentIdentity::new(&config, node_id);
     let composed = compose(config, identity, Arc::new(RealFs), transport, Pools::none(), deps, tasks);
     let (agent, forwarder) = composed.map_err(AgentError::Local)?;
+
+    // Reusing the connection of the login saves a handshake.
     if let Some(connection) = connection {
         forwarder.adopt(connection);
     }
@@ -42,6 +44,7 @@ pub(crate) fn start(
     if pod.postpones_syncs {
         agent.local.postpone_syncs();
     }
+
     enter(&agent, &forwarder);
     Ok((agent, forwarder))
 }
@@ -76,29 +79,43 @@ pub(crate) fn configure(settings: &SidecarSettings, token: Credential) -> Result
         data_dir: Some("none".into()),
         ..Flags::default()
     };
+
     let mut config = Config::load(&flags, &Host::default())?;
     config.data_dir = None;
+
     config.addresses.http = settings.http_address.into_iter().collect();
     config.ports.http = settings.http_address.map(|address| address.port());
     config.addresses.https = Vec::new();
     config.ports.https = None;
     config.addresses.dns = settings.dns_address.into_iter().collect();
     config.ports.dns = settings.dns_address.map(|address| address.port());
+
     // The operator waits for the revision in the output of a gateway's check, so a new output cannot wait for minutes.
     if settings.node_meta.contains_key(GATEWAY_META) {
         config.check_settings.update_interval = Duration::ZERO;
     }
+
     config.acl.enabled = true;
     config.acl.default_allow = false;
     config.acl.agent_token = token.clone();
     config.acl.dns_token = token.clone();
     config.acl.default_token = token;
+
     Ok(config)
 }
 
 /// The configured node ID, else the pod UID so that a restarted container is the same node, else a random UUID.
 pub(crate) fn node_id(settings: &SidecarSettings, rng: &dyn Rng) -> String {
-    let uuid = |text: &&String| text.len() == 36 && text.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
-    let of_pod = || settings.node_meta.get(POD_UID).filter(uuid);
-    settings.node_id.as_ref().or_else(of_pod).map_or_else(|| rng.uuid(), |id| id.to_ascii_lowercase())
+    if let Some(id) = &settings.node_id {
+        return id.to_ascii_lowercase();
+    }
+
+    match settings.node_meta.get(POD_UID) {
+        Some(uid) if is_uuid(uid) => uid.to_ascii_lowercase(),
+        _ => rng.uuid(),
+    }
+}
+
+fn is_uuid(string: &str) -> bool {
+    string.len() == 36 && string.chars().all(|character| character.is_ascii_hexdigit() || character == '-')
 }

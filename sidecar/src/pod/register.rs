@@ -46,8 +46,7 @@ pub(crate) struct Registrations {
     pub(crate) address: IpAddr,
     /// Where the application listens.
     pub(crate) local_address: IpAddr,
-    /// Each service with its inbound port.
-    pub(crate) services: Vec<(ServiceSpec, u16)>,
+    pub(crate) services: Vec<PodService>,
     pub(crate) upstreams: Vec<UpstreamSpec>,
     pub(crate) pod: PodSettings,
     /// Whether a port's check reads the listening sockets instead of connecting.
@@ -56,20 +55,21 @@ pub(crate) struct Registrations {
     pub(crate) has_gained_port: watch::Sender<bool>,
 }
 
+/// One of the pod's services.
+pub(crate) struct PodService {
+    pub(crate) spec: ServiceSpec,
+    /// The port on which its proxy accepts mesh connections.
+    pub(crate) inbound_port: u16,
+}
+
 impl Registrations {
     /// Registers all services, retrying until they are in the catalog.
     pub(crate) async fn register(&self, local: &Arc<Local>, watcher: &QueryWatcher) {
         let mut failures = 0;
-        loop {
-            match self.try_register(local, watcher).await {
-                Ok(()) => return,
-                Err(error) => {
-                    tracing::warn!(node = %self.node, %error, attempt = failures + 1,
-                        "service registration failed; retrying");
-                    tokio::time::sleep(retry_pause(failures, &*watcher.rng)).await;
-                    failures = failures.saturating_add(1);
-                }
-            }
+        while let Err(error) = self.try_register(local, watcher).await {
+            tracing::warn!(node = %self.node, %error, attempt = failures + 1, "service registration failed; retrying");
+            tokio::time::sleep(retry_pause(failures, &*watcher.rng)).await;
+            failures = failures.saturating_add(1);
         }
     }
 
@@ -83,39 +83,53 @@ impl Registrations {
 
     /// Whether `spec` has a proxy instance.
     pub(crate) fn has_proxy(&self, spec: &ServiceSpec) -> bool {
-        spec.port != 0 || self.accepts_any_port(spec) && *self.has_gained_port.borrow()
+        spec.port != 0 || (self.accepts_any_port(spec) && *self.has_gained_port.borrow())
     }
 
     fn accepts_any_port(&self, spec: &ServiceSpec) -> bool {
-        self.pod.redirect.is_some() && self.services.first().is_some_and(|(first, _)| first == spec)
+        self.pod.redirect.is_some() && self.services.first().is_some_and(|first| first.spec == *spec)
     }
 
     async fn try_register(&self, local: &Arc<Local>, watcher: &QueryWatcher) -> Result<(), ApiError> {
         let mut missing = self.definitions();
         // Anti-entropy syncs the catalog, so register only what the local state lacks.
-        missing.retain(|it| it.id_text().parse::<ServiceId>().is_ok_and(|id| local.service(&id).is_none()));
+        missing.retain(|definition| {
+            definition.id_text().parse::<ServiceId>().is_ok_and(|id| local.service(&id).is_none())
+        });
+
         // Concurrently, so that they share one write. No per-service token: sync uses the agent's token, which a new
         // login replaces.
-        let registered = missing.into_iter().map(|it| local.register_service(it, true, Credential::anonymous()));
+        let registered =
+            missing.into_iter().map(|definition| local.register_service(definition, true, Credential::anonymous()));
         join_all(registered).await.into_iter().collect::<Result<(), _>>()?;
-        if local.are_services_acknowledged() { Ok(()) } else { self.confirm(watcher).await }
+
+        if local.are_services_acknowledged() {
+            return Ok(());
+        }
+
+        // A local registration succeeds even if its sync fails, so only the catalog shows the result.
+        self.confirm(watcher).await
     }
 
     /// Checks that the catalog has every service.
     async fn confirm(&self, watcher: &QueryWatcher) -> Result<(), ApiError> {
         let token = watcher.token();
         let read = watcher.datacenter.read(&token, Query::NodeServices(self.node.clone()), QueryOptions::default());
-        let read = tokio::time::timeout(CONFIRM_LIMIT, lictor_rpc::forward::in_background(read)).await;
-        let read =
-            read.map_err(|_| ApiError::failed(format!("catalog query timed out after {}s", CONFIRM_LIMIT.as_secs())))??;
-        let there: BTreeSet<String> = match read.answer {
-            Answer::NodeServices(node) => node.map(|node| node.services.into_keys().collect()).unwrap_or_default(),
-            _ => return Err(ApiError::failed("unexpected response to node services query")),
+        let Ok(result) = tokio::time::timeout(CONFIRM_LIMIT, lictor_rpc::forward::in_background(read)).await else {
+            return Err(ApiError::failed(format!("catalog query timed out after {}s", CONFIRM_LIMIT.as_secs())));
         };
-        match self.definitions().iter().find(|definition| !there.contains(definition.id_text())) {
-            None => Ok(()),
-            Some(missing) => Err(ApiError::failed(format!("{:?} is not in the catalog", missing.id_text()))),
+        let Answer::NodeServices(node) = result?.answer else {
+            return Err(ApiError::failed("unexpected response to node services query"));
+        };
+
+        let observed: BTreeSet<String> = node.map(|node| node.services.into_keys().collect()).unwrap_or_default();
+        for definition in self.definitions() {
+            if !observed.contains(definition.id_text()) {
+                return Err(ApiError::failed(format!("{:?} is not in the catalog", definition.id_text())));
+            }
         }
+
+        Ok(())
     }
 
     /// Deregisters all services, proxies first because callers dial those. Deregistrations run concurrently, as waiting
@@ -123,6 +137,7 @@ impl Registrations {
     pub(crate) async fn withdraw(&self, local: &Arc<Local>) {
         let definitions = self.definitions();
         let ids = definitions.iter().rev().filter_map(|definition| definition.id_text().parse::<ServiceId>().ok());
+
         let withdrawn = ids.map(|id| async move {
             if let Err(error) = local.deregister_service(&id).await
                 && error.kind != ErrorKind::NotFound
@@ -135,7 +150,7 @@ impl Registrations {
 
     /// The checks that follow the pod's readiness.
     pub(crate) fn readiness_checks(&self, local: &Arc<Local>) -> TtlChecks {
-        self.ttl_checks(local, READINESS_CHECK, self.services.iter().map(|(spec, _)| spec))
+        self.ttl_checks(local, READINESS_CHECK, self.services.iter().map(|service| &service.spec))
     }
 
     /// The checks that follow the ports of `spec`, unless the agent runs them.
@@ -165,21 +180,32 @@ impl Registrations {
     /// Each service, followed by its proxy; or the gateway.
     fn definitions(&self) -> Vec<ServiceDefinition> {
         if let Some(role) = self.pod.gateway {
-            return self.services.iter().map(|(spec, port)| self.gateway(role.kind, spec, *port)).collect();
+            return self
+                .services
+                .iter()
+                .map(|service| self.gateway(role.kind, &service.spec, service.inbound_port))
+                .collect();
         }
-        let pair = |(spec, port): &(ServiceSpec, u16)| {
-            [Some(self.service(spec)), self.has_proxy(spec).then(|| self.proxy(spec, *port))]
-        };
-        self.services.iter().flat_map(pair).flatten().map(|definition| self.of_pod(definition)).collect()
+
+        let mut definitions = Vec::new();
+        for PodService { spec, inbound_port } in &self.services {
+            definitions.push(self.with_pod_settings(self.service(spec)));
+            if self.has_proxy(spec) {
+                definitions.push(self.with_pod_settings(self.proxy(spec, *inbound_port)));
+            }
+        }
+
+        definitions
     }
 
     /// Adds the pod's tags, meta, locality and readiness check.
-    fn of_pod(&self, mut definition: ServiceDefinition) -> ServiceDefinition {
+    fn with_pod_settings(&self, mut definition: ServiceDefinition) -> ServiceDefinition {
         let config = &self.pod.config;
         if let Some(check) = &mut definition.check {
             // The default ID would get a suffix beside a second check.
             check.id = format!("{PORT_CHECK}:{}", definition.id);
         }
+
         let checks = config.readiness.iter().map(|readiness| CheckDefinition {
             id: format!("{READINESS_CHECK}:{}", definition.id),
             name: READINESS_CHECK.to_owned(),
@@ -187,6 +213,7 @@ impl Registrations {
             ttl: Some(CHECK_TTL),
             ..CheckDefinition::default()
         });
+
         ServiceDefinition {
             checks: checks.collect(),
             tags: config.tags.clone(),
@@ -239,18 +266,23 @@ impl Registrations {
             ttl: Some(CHECK_TTL),
             ..CheckDefinition::default()
         };
-        let egress =
-            (kind == GatewayKind::Mesh).then(|| (EGRESS_TAG, (self.address.to_string(), gateway::EGRESS_PORT)));
-        let tagged = egress.into_iter().chain(self.pod.config.wan_address.clone().map(|it| (WAN_TAG, it)));
+
+        let mut tagged_addresses = Vec::new();
+        if kind == GatewayKind::Mesh {
+            let egress = ServiceAddress { address: self.address.to_string(), port: gateway::EGRESS_PORT };
+            tagged_addresses.push((EGRESS_TAG.to_owned(), egress));
+        }
+        if let Some((address, port)) = self.pod.config.wan_address.clone() {
+            tagged_addresses.push((WAN_TAG.to_owned(), ServiceAddress { address, port }));
+        }
+
         // Its one check replaces those of a pod's probes.
         ServiceDefinition {
             kind: kind.service_kind().into(),
             port,
-            tagged_addresses: tagged
-                .map(|(tag, (address, port))| (tag.to_owned(), ServiceAddress { address, port }))
-                .collect(),
+            tagged_addresses: tagged_addresses.into_iter().collect(),
             checks: vec![check],
-            ..self.of_pod(self.service(spec))
+            ..self.with_pod_settings(self.service(spec))
         }
     }
 
@@ -266,6 +298,7 @@ impl Registrations {
             timeout: Some(CHECK_TIMEOUT),
             ..CheckDefinition::default()
         };
+
         match &spec.check {
             ServiceCheck::Tcp if self.lists_sockets => {
                 CheckDefinition { ttl: Some(CHECK_TTL), interval: None, timeout: None, ..check }
@@ -349,7 +382,7 @@ mod tests {
                 node: settings.node,
                 address: settings.address,
                 local_address: settings.local_address,
-                services: settings.services.into_iter().map(|service| (service, 20000)).collect(),
+                services: settings.services.into_iter().map(|spec| PodService { spec, inbound_port: 20000 }).collect(),
                 upstreams: settings.upstreams,
                 pod: PodSettings::default(),
                 lists_sockets: false,

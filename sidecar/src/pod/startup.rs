@@ -10,16 +10,18 @@
 //! Ports are bound first, so a conflict fails immediately and not after login. The HTTP API starts as early as
 //! possible, for init containers. Upstream listeners open before registration, because an application that receives
 //! requests also makes them. An inbound port is never advertised before it is open.
+//!
+//! This file validates the settings and binds the ports. `boot` continues with the login, and `shutdown` has the stop.
 
 mod boot;
 mod checks;
 pub(crate) mod gateway;
+mod shutdown;
 pub(crate) mod simulated;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use lictor_agent::client::ClientDeps;
 use lictor_agent_core::Agent;
@@ -27,7 +29,7 @@ use lictor_identity::{
     Credentials, CredentialsPublisher, MaterialError, Roots, RpcMaterial, RpcTrust, SpiffeError, Tls, TlsTransport,
 };
 use lictor_proxy::SettingsError;
-use lictor_proxy::inbound::{self, ApplicationAddresses, Drain, Phase};
+use lictor_proxy::inbound::{self, ApplicationAddresses, Drain};
 use lictor_proxy::io::follow_memory_limit;
 use lictor_proxy::io::socket::{BindError, BoundPort, bind};
 use lictor_proxy::outbound::{self, Upstream};
@@ -39,15 +41,13 @@ use lictor_runtime::transport::{Boxed, SharedTransport};
 use lictor_types::ApiError;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
 
 use super::admin::endpoints::PodEndpoints;
 use super::admin::{Health, Listener, Step};
-use super::handover::{self, HANDOVER_LIMIT};
+use super::client_agent;
 use super::probe::Prober;
 use super::register::Registrations;
 use super::settings::PodSettings;
-use super::{client_agent, drain};
 use crate::settings::SidecarSettings;
 use crate::transparent::Transparent;
 use gateway::{GatewayStatus, ServeGateway};
@@ -55,11 +55,6 @@ use simulated::Simulation;
 
 /// The domain of the servers' names, as in `server.<datacenter>.consul`.
 const DOMAIN: &str = "consul";
-/// How much longer a pod accepts connections if its application is held. It also covers callers outside the mesh,
-/// which follow the Service's endpoints.
-const HELD_GRACE: Duration = Duration::from_millis(1500);
-/// Timeout for each group of tasks to stop.
-const STOP_LIMIT: Duration = Duration::from_secs(2);
 
 /// Why a sidecar cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -127,7 +122,7 @@ struct Shared {
     step: watch::Sender<Step>,
     metrics: Metrics,
     /// Tasks that are safe to cancel: certificate renewal, intention and endpoint watches, and boot.
-    upkeep_tasks: Tasks,
+    background_tasks: Tasks,
     inbound_tasks: Tasks,
     outbound_tasks: Tasks,
     agent_tasks: Tasks,
@@ -151,15 +146,32 @@ struct Member {
     registrations: Registrations,
 }
 
-/// Ports and TLS material that `start` hands to the boot task.
-struct Ports {
+/// The proxy's ports, which are bound but do not listen yet. A gateway and a simulated sidecar bind none.
+#[derive(Default)]
+struct BoundPorts {
+    /// One per service.
     inbound: Vec<BoundPort>,
+    /// One per upstream.
     upstreams: Vec<BoundPort>,
+    transparent: Option<Transparent>,
+}
+
+/// An open listener of the admin server.
+struct AdminListener {
+    kind: Listener,
+    /// With the actual port.
+    address: SocketAddr,
+    socket: TcpListener,
+}
+
+/// What the boot task takes over.
+struct BootInputs {
+    ports: BoundPorts,
+    /// One per service, as are `credentials`.
     publishers: Vec<CredentialsPublisher>,
     credentials: Vec<Credentials>,
     transport: SharedTransport,
     material: Arc<RpcMaterial>,
-    transparent: Option<Transparent>,
     gateway: Option<ServeGateway>,
 }
 
@@ -179,15 +191,42 @@ impl Prepared {
         pod.apply(settings);
         settings.validate().map_err(StartError::Settings)?;
         let application = pod.application(settings).map_err(|error| StartError::Settings(vec![error]))?;
+
         // Lowercase it as agents do: certificates are issued only for that spelling.
         settings.datacenter.make_ascii_lowercase();
+        // Only to fail now: the agent starts after the login, with its token.
         client_agent::configure(settings, lictor_types::Credential::anonymous())
             .map_err(|errors| StartError::Agent(errors.to_string()))?;
+
         let tls = Tls::new(Arc::clone(&deps.clock));
         let trust = RpcTrust::new(Roots::from_pem(&settings.ca_pem)?, &settings.datacenter, DOMAIN)?;
         let material = RpcMaterial::new(tls.clone(), Arc::new(trust), None);
         let transport = TlsTransport::dialling(Arc::clone(&material), deps.resolver.clone());
+
         Ok(Self { application, tls, material, transport, simulation: None, gateway: None })
+    }
+}
+
+impl BoundPorts {
+    /// Binds the ports, and updates the upstreams and the DNS address of `settings` to match.
+    fn bind(settings: &mut SidecarSettings, pod: &PodSettings) -> Result<Self, StartError> {
+        let mut ports = Self::default();
+        for service in &settings.services {
+            ports.inbound.push(bind(&format!("the service {}", service.name), service.inbound_address)?);
+        }
+
+        for upstream in &mut settings.upstreams {
+            let port = bind(&format!("the upstream {upstream}"), upstream.local)?;
+            // Advertise the actual port where the kernel chose one.
+            upstream.local = port.address();
+            ports.upstreams.push(port);
+        }
+
+        if let Some(rules) = &pod.redirect {
+            ports.transparent = Some(Transparent::bind(rules, settings)?);
+        }
+
+        Ok(ports)
     }
 }
 
@@ -212,33 +251,22 @@ impl Sidecar {
     ) -> Boxed<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let prepared = Prepared::new(&mut settings, &pod, &deps)?;
-            let inbound = settings
-                .services
-                .iter()
-                .map(|service| bind(&format!("the service {}", service.name), service.inbound_address))
-                .collect::<Result<Vec<_>, _>>()?;
-            let upstreams = settings
-                .upstreams
-                .iter()
-                .map(|upstream| bind(&format!("the upstream {upstream}"), upstream.local))
-                .collect::<Result<Vec<_>, _>>()?;
-            // Advertise the actual port where the kernel chose one.
-            for (upstream, port) in settings.upstreams.iter_mut().zip(&upstreams) {
-                upstream.local = port.address();
-            }
-            let transparent = pod.redirect.as_ref().map(|rules| Transparent::bind(rules, &mut settings)).transpose()?;
+
+            let ports = BoundPorts::bind(&mut settings, &pod)?;
             let admin = listen_admin(&settings, &pod)?;
             let addresses = SidecarAddresses {
-                inbound: inbound.iter().map(BoundPort::address).collect(),
-                upstreams: upstreams.iter().map(BoundPort::address).collect(),
-                health: admin.iter().find(|(kind, ..)| *kind == Listener::Health).map(|(_, address, _)| *address),
+                inbound: ports.inbound.iter().map(BoundPort::address).collect(),
+                upstreams: ports.upstreams.iter().map(BoundPort::address).collect(),
+                health: health_address(&admin),
             };
+
             // Callers must not reach these ports either, if the kernel chose them.
             settings.health_address = addresses.health;
             for (service, address) in settings.services.iter_mut().zip(&addresses.inbound) {
                 service.inbound_address = *address;
             }
-            let (shared, credentials) = Shared::start(settings, pod, deps, prepared, (inbound, upstreams, transparent));
+
+            let (shared, credentials) = Shared::start(settings, pod, deps, prepared, ports);
             Ok(Self::serving(shared, credentials, addresses, admin))
         })
     }
@@ -248,14 +276,15 @@ impl Sidecar {
         shared: Arc<Shared>,
         credentials: Vec<Credentials>,
         addresses: SidecarAddresses,
-        admin: Vec<(Listener, SocketAddr, TcpListener)>,
+        admin: Vec<AdminListener>,
     ) -> Self {
         let health_tasks = Tasks::new();
         let health = shared.health(credentials, &health_tasks);
-        for (kind, _, listener) in admin {
-            health_tasks.spawn(health.clone().serve(listener, kind));
+        for AdminListener { kind, socket, .. } in admin {
+            health_tasks.spawn(health.clone().serve(socket, kind));
         }
-        shared.upkeep_tasks.spawn(follow_memory_limit());
+
+        shared.background_tasks.spawn(follow_memory_limit());
         Self { shared, addresses, health_tasks }
     }
 
@@ -269,7 +298,9 @@ impl Sidecar {
     /// # Errors
     /// Startup failed permanently, for example because the HTTP or DNS listener could not be bound.
     pub async fn started(&self) -> Result<(), String> {
-        let (mut step, mut broken) = (self.shared.step.subscribe(), self.shared.broken.subscribe());
+        let mut step = self.shared.step.subscribe();
+        let mut broken = self.shared.broken.subscribe();
+
         tokio::select! {
             // Both senders live in `self`, so neither wait ends early.
             _ = step.wait_for(|step| *step == Step::Started) => Ok(()),
@@ -293,52 +324,14 @@ impl Sidecar {
         let fatal = broken.wait_for(Option::is_some).await;
         fatal.ok().and_then(|fatal| fatal.clone()).unwrap_or_default()
     }
-
-    /// Deregisters, stops accepting inbound connections, and returns once open ones have closed or the drain timeout
-    /// expires. Outbound connections are still proxied. A second call waits for the first.
-    pub async fn drain(&self) {
-        self.shared.drain.begin();
-        self.shared.drain.reached(Phase::Drained).await;
-    }
-
-    /// Drains, then stops everything in the reverse order of the start, within `limit` and a few seconds for the rest.
-    pub async fn stop(self, limit: Duration) {
-        let Self { shared, health_tasks, .. } = self;
-        let deadline = Instant::now() + limit;
-        shared.drain.begin();
-        if timeout_at(deadline, shared.drain.reached(Phase::Drained)).await.is_err() {
-            tracing::warn!("shutdown deadline reached while draining; closing open connections");
-        }
-        let mut clean = shared.inbound_tasks.stop(STOP_LIMIT).await;
-        clean &= shared.outbound_tasks.stop(STOP_LIMIT).await;
-        clean &= shared.upkeep_tasks.stop(STOP_LIMIT).await;
-        if let Some(member) = shared.member.get() {
-            // Stop anti-entropy first, or it would register the node again.
-            member.agent.local.stop(STOP_LIMIT).await;
-            let token = member.watcher.token();
-            let leaving = member.forwarder.leave(&token, shared.settings.node.clone());
-            match timeout(STOP_LIMIT, leaving).await {
-                Ok(Ok(())) => tracing::info!("left the datacenter"),
-                Ok(Err(error)) => tracing::warn!(%error, "graceful leave failed"),
-                Err(_) => tracing::warn!("graceful leave timed out"),
-            }
-        }
-        clean &= shared.agent_tasks.stop(STOP_LIMIT).await;
-        clean &= health_tasks.stop(STOP_LIMIT).await;
-        if !clean {
-            tracing::warn!("timed out waiting for tasks to stop");
-        }
-    }
 }
 
 /// Opens the admin server's listeners.
-fn listen_admin(
-    settings: &SidecarSettings,
-    pod: &PodSettings,
-) -> Result<Vec<(Listener, SocketAddr, TcpListener)>, StartError> {
+fn listen_admin(settings: &SidecarSettings, pod: &PodSettings) -> Result<Vec<AdminListener>, StartError> {
     let metrics = pod.config.metrics.as_ref().zip(settings.health_address);
     let metrics = metrics.map(|(metrics, health)| SocketAddr::new(health.ip(), metrics.port));
     let graceful = pod.config.graceful.as_ref().map(|graceful| SocketAddr::from((Ipv4Addr::LOCALHOST, graceful.port)));
+
     let mut opened = Vec::new();
     for (kind, what, address) in [
         (Listener::Health, "health", settings.health_address),
@@ -346,17 +339,17 @@ fn listen_admin(
         (Listener::Graceful, "the graceful endpoints", graceful),
     ] {
         let Some(address) = address else { continue };
-        let (address, listener) = listen(what, address)?;
-        opened.push((kind, address, listener));
+        let port = bind(what, address)?;
+        let bound = port.address();
+        let socket = port.listen().map_err(|source| StartError::Bind { what: what.into(), address, source })?;
+        opened.push(AdminListener { kind, address: bound, socket });
     }
+
     Ok(opened)
 }
 
-fn listen(what: &str, address: SocketAddr) -> Result<(SocketAddr, TcpListener), StartError> {
-    let port = bind(what, address)?;
-    let bound = port.address();
-    let listener = port.listen().map_err(|source| StartError::Bind { what: what.into(), address, source })?;
-    Ok((bound, listener))
+fn health_address(admin: &[AdminListener]) -> Option<SocketAddr> {
+    admin.iter().find(|listener| listener.kind == Listener::Health).map(|listener| listener.address)
 }
 
 impl Shared {
@@ -366,7 +359,7 @@ impl Shared {
         pod: PodSettings,
         deps: ClientDeps,
         prepared: Prepared,
-        (inbound, upstreams, transparent): (Vec<BoundPort>, Vec<BoundPort>, Option<Transparent>),
+        ports: BoundPorts,
     ) -> (Arc<Self>, Vec<Credentials>) {
         let Prepared { application, tls, material, transport, simulation, gateway } = prepared;
         let metrics = match pod.gateway {
@@ -374,8 +367,10 @@ impl Shared {
             Some(role) => Metrics::new(role.connection_limit, usize::MAX),
             None => Metrics::new(inbound::MAX_CONNECTIONS, outbound::MAX_CONNECTIONS),
         };
+        // Closed until the first certificate is published, so no handshake succeeds before.
         let (publishers, credentials): (Vec<_>, Vec<_>) =
             settings.services.iter().map(|_| Credentials::closed()).unzip();
+
         let shared = Arc::new(Shared {
             node_id: client_agent::node_id(&settings, &*deps.rng),
             settings,
@@ -386,7 +381,7 @@ impl Shared {
             drain: Drain::new(),
             step: watch::Sender::new(Step::LoggingIn),
             metrics,
-            upkeep_tasks: Tasks::new(),
+            background_tasks: Tasks::new(),
             inbound_tasks: Tasks::new(),
             outbound_tasks: Tasks::new(),
             agent_tasks: Tasks::new(),
@@ -396,11 +391,15 @@ impl Shared {
             gateway_status: watch::Sender::new(Err("waiting for its listeners".into())),
             broken: watch::Sender::new(None),
         });
-        shared.upkeep_tasks.spawn(Arc::clone(&shared).leave());
-        let (transport, for_health): (SharedTransport, _) = (Arc::new(transport), credentials.clone());
-        let ports = Ports { inbound, upstreams, publishers, credentials, transport, material, transparent, gateway };
-        shared.upkeep_tasks.spawn(Arc::clone(&shared).boot(ports));
-        (shared, for_health)
+
+        // The drain may be requested at any time, also before the login.
+        shared.background_tasks.spawn(Arc::clone(&shared).leave());
+
+        let transport: SharedTransport = Arc::new(transport);
+        let inputs = BootInputs { ports, publishers, credentials: credentials.clone(), transport, material, gateway };
+        shared.background_tasks.spawn(Arc::clone(&shared).boot(inputs));
+
+        (shared, credentials)
     }
 
     fn health(&self, credentials: Vec<Credentials>, tasks: &Tasks) -> Health {
@@ -423,34 +422,5 @@ impl Shared {
 
     fn prober(&self) -> Prober {
         Prober { address: self.settings.address, resolver: self.deps.resolver.clone() }
-    }
-
-    /// Runs the drain once it is requested.
-    async fn leave(self: Arc<Self>) {
-        self.drain.reached(Phase::Leaving).await;
-        let (began, limit, is_held) = (Instant::now(), self.settings.drain_limit, self.pod.config.holds_application);
-        let member = self.member.get();
-        // Only a pod has a controller that starts a successor.
-        if let Some(member) = member.filter(|_| self.pod.config.readiness.is_some()) {
-            let deadline = began + HANDOVER_LIMIT.min(limit / 5);
-            for service in self.settings.services.iter().filter(|service| member.registrations.has_proxy(service)) {
-                let successor = handover::wait(&member.watcher, &service.name, &self.settings.node, is_held);
-                if timeout_at(deadline, successor).await.is_err() {
-                    tracing::info!(service = %service.name, "no newer instance is healthy; deregistering anyway");
-                }
-            }
-        }
-        let withdraw = async {
-            let earliest = Instant::now() + if is_held { HELD_GRACE.min(limit / 10) } else { Duration::ZERO };
-            if let Some(member) = member {
-                member.registrations.withdraw(&member.agent.local).await;
-            }
-            tokio::time::sleep_until(earliest).await;
-        };
-        let inbound = self.metrics.inbound.connections.clone();
-        // Load balancers follow a gateway's readiness, and are slower than the catalog.
-        let gateway = self.pod.gateway.filter(|_| self.gateway_status.borrow().is_ok());
-        let grace = gateway.map_or(drain::GRACE, |role| role.accept_limit);
-        drain::run(self.drain.clone(), withdraw, inbound, grace, limit.saturating_sub(began.elapsed())).await;
     }
 }

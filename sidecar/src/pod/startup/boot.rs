@@ -8,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use lictor_agent::listeners;
 use lictor_agent_core::proxy::plans::{PlanWatcher, registration};
-use lictor_identity::{Credentials, CredentialsPublisher, RpcMaterial, SpiffeError, SpiffeId};
+use lictor_identity::{Credentials, CredentialsPublisher, RpcMaterial, SpiffeError, SpiffeId, TrustDomain};
 use lictor_proxy::guards;
 use lictor_proxy::inbound::{Acceptor, Inbound, Phase, PortHealth};
 use lictor_proxy::io::socket::BoundPort;
@@ -18,18 +18,21 @@ use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::enrollment::{Granted, Session};
 use lictor_rpc::login::LoginConnection;
 use lictor_runtime::transport::SharedTransport;
+use lictor_types::{Credential, ServiceName};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Member, Ports, Shared};
+use super::simulated::Handlers;
+use super::{BootInputs, BoundPorts, Member, Shared};
 use crate::pod::admin::Step;
 use crate::pod::certificate::{Leaf, watch_roots};
 use crate::pod::client_agent::{self, AgentError};
 use crate::pod::default_intention::Plans;
 use crate::pod::port_health::ListeningPorts;
-use crate::pod::register::Registrations;
+use crate::pod::register::{PodService, Registrations};
 use crate::pod::telemetry;
-use crate::transparent::Transparent;
+use crate::settings::ServiceSpec;
+use crate::transparent::{Redirected, Transparent};
 
 /// How long startup waits for the upstreams' first endpoint lists. A pod may start before its upstreams.
 const FIRST_INSTANCES: Duration = Duration::from_secs(5);
@@ -45,125 +48,134 @@ enum BootError {
     Listen { what: String, source: io::Error },
 }
 
+impl BootError {
+    fn redirected(source: io::Error) -> Self {
+        Self::Listen { what: "redirected traffic".into(), source }
+    }
+}
+
+/// What the later steps need of the login.
+struct LoggedIn<'a> {
+    member: &'a Member,
+    trust_domain: TrustDomain,
+    /// Whether the servers allow a call that no intention matches.
+    default_allow: bool,
+}
+
 impl Shared {
     /// Runs the startup steps that need the servers. Aborts if the drain begins.
-    pub(super) async fn boot(self: Arc<Self>, ports: Ports) {
+    pub(super) async fn boot(self: Arc<Self>, inputs: BootInputs) {
         let outcome = tokio::select! {
             biased;
             () = self.drain.reached(Phase::Leaving) => return,
-            outcome = Box::pin(self.try_boot(ports)) => outcome,
+            outcome = Box::pin(self.try_boot(inputs)) => outcome,
         };
         if let Err(error) = outcome {
             tracing::error!(%error, "failed to start sidecar");
             self.broken.send_replace(Some(error.to_string()));
             return;
         }
+
         self.step.send_replace(Step::Started);
         tracing::info!(node = %self.settings.node, "started");
     }
 
-    async fn try_boot(self: &Arc<Self>, ports: Ports) -> Result<(), BootError> {
-        let Ports { inbound, upstreams, publishers, credentials, transport, material, mut transparent, gateway } =
-            ports;
-        let session = self.session(Arc::clone(&transport), material);
-        let (granted, cluster_id, connection) = session.login_and_connect().await;
-        let (trust_domain, workers) = (granted.trust_domain.clone(), &self.pod.workers);
-        let default_allow = granted.grant.default_intention_allow;
+    async fn try_boot(self: &Arc<Self>, inputs: BootInputs) -> Result<(), BootError> {
+        let BootInputs { ports, publishers, credentials, transport, material, gateway } = inputs;
+        let BoundPorts { inbound, upstreams, mut transparent } = ports;
 
-        let member = self.join(&granted, transport, connection)?;
-        let watcher = member.watcher.clone();
-        listeners::open(&member.agent, None, &self.agent_tasks).await.map_err(AgentError::Listeners)?;
-        let (present, relogged, agent) =
-            (Arc::clone(&watcher.token), Arc::clone(&watcher.token), Arc::clone(&member.agent));
-        self.upkeep_tasks.spawn(session.run(
-            (granted.chain, cluster_id),
-            Arc::clone(&member.forwarder),
-            move || lictor_types::Credential::clone(&present.load()),
-            move |token| {
-                agent.tokens.set_all(&token);
-                relogged.store(Arc::new(token));
-            },
-        ));
+        let LoggedIn { member, trust_domain, default_allow } = self.log_in(transport, material).await?;
 
         self.step.send_replace(Step::AwaitingCertificates);
-        let identity = |service: &str, datacenter: Option<&str>| {
-            SpiffeId::service(&trust_domain, datacenter.unwrap_or(&self.settings.datacenter), service)
-        };
-        self.renew_certificates(member, publishers, &identity)?;
-        let datacenter = self.settings.datacenter.clone();
-        let plans = Arc::new(Plans {
-            watcher: PlanWatcher { queries: watcher.clone(), datacenter, default_allow },
-            reported: member.forwarder.default_intention_allow(),
-        });
-        self.upkeep_tasks.spawn(Arc::clone(&plans).configure(Arc::clone(&member.agent)));
-        let plans: Arc<dyn PlanSource> = plans;
-        telemetry::report_traffic(&self.metrics, &watcher, &self.upkeep_tasks);
-        if let Some(first) = self.settings.services.first() {
-            telemetry::export_spans(&self.metrics, &watcher, &first.name, &self.deps.resolver, &self.upkeep_tasks);
-        }
+        self.renew_certificates(member, publishers, &trust_domain)?;
+        let plans = self.plan_source(member, default_allow);
+        self.start_telemetry(&member.watcher);
+
+        // A gateway has listeners of its own.
         if let (Some(serve), [service], [own]) = (gateway, &self.settings.services[..], &credentials[..]) {
-            let own = (service.name.clone(), identity(service.name.as_str(), None)?, own.clone());
-            self.boot_gateway(member, plans, own, serve).await;
+            let id = self.local_id(&trust_domain, &service.name)?;
+            self.boot_gateway(member, plans, service.name.clone(), id, own.clone(), serve).await;
             return Ok(());
         }
+
+        // All watches start before the first wait, so that they load concurrently.
         let listening = member.registrations.lists_sockets.then(|| self.listening_ports());
         let inbounds = self.watch_intentions(&plans, &credentials, transparent.as_ref(), listening.as_ref());
         if let Some(transparent) = &transparent {
-            transparent.watch(&watcher, Arc::clone(&self.metrics.outbound.counters), &self.upkeep_tasks);
+            transparent.watch(&member.watcher, Arc::clone(&self.metrics.outbound.counters), &self.background_tasks);
         }
-        self.open_upstreams(&plans, upstreams, &credentials, &identity).await?;
+        self.open_upstreams(&plans, upstreams, &credentials, &trust_domain).await?;
 
         for own in &credentials {
             // The renewal task owns the publisher, so it is dropped only at shutdown.
             own.clone().ready().await;
         }
-        let redirected = |source| BootError::Listen { what: "redirected traffic".into(), source };
-        let mut outbound = None;
-        if let (Some(transparent), Some(own), Some(first)) =
-            (&mut transparent, credentials.first(), self.settings.services.first())
-        {
-            self.step.send_replace(Step::AwaitingAddressTable);
-            transparent.loaded().await;
-            let id = identity(first.name.as_str(), None)?;
-            let opened = transparent.open_outbound(&member.agent, &watcher, &self.dialer(own), id, workers);
-            outbound = Some(opened.map_err(redirected)?);
-        }
+
+        let redirected = match &mut transparent {
+            Some(transparent) => self.open_redirected(transparent, member, &credentials, &trust_domain).await?,
+            None => None,
+        };
+
         self.step.send_replace(Step::AwaitingIntentions);
-        // The first service's settings decide where the pod's metrics are served besides the health port.
-        let mut metrics = Some(self.metrics.clone());
-        let accepts = |half: &Inbound| half.main_port != 0 || half.ports.accepts_any;
-        for (half, port) in inbounds.iter().cloned().zip(or_none(inbound)).filter(|(half, _)| accepts(half)) {
-            half.ready().await;
-            let Some(port) = port else { continue };
-            let what = format!("the service {}", half.service);
-            if half.main_port != 0 {
-                self.inbound_tasks.spawn(half.clone().serve_exposed(port.address().ip(), metrics.take()));
-            }
-            port.serve_on(workers, &self.inbound_tasks, |listener| half.serve(listener))
-                .map_err(|source| BootError::Listen { what, source })?;
-        }
+        self.open_inbound(&inbounds, inbound).await?;
+
         self.step.send_replace(Step::Registering);
-        member.registrations.register(&member.agent.local, &watcher).await;
+        member.registrations.register(&member.agent.local, &member.watcher).await;
+
+        // Not earlier: callers remember an address that accepts, and that the catalog lacks, as outside the mesh.
         if let Some(transparent) = transparent {
-            transparent.open_plain(&self.metrics.inbound, &self.inbound_tasks, workers).map_err(redirected)?;
+            let opened = transparent.open_plain(&self.metrics.inbound, &self.inbound_tasks, &self.pod.workers);
+            opened.map_err(BootError::redirected)?;
         }
         if let Some(simulation) = &self.simulation {
-            simulation.handlers.get_or_init(|| (inbounds.clone(), outbound));
+            simulation.handlers.get_or_init(|| Handlers { inbounds: inbounds.clone(), redirected });
         }
+
         self.run_checks(member, inbounds, listening);
         Ok(())
     }
 
+    /// Logs in, retrying until a server accepts. Then starts the agent, its HTTP and DNS listeners, and the renewal of
+    /// the login.
+    async fn log_in(&self, transport: SharedTransport, material: Arc<RpcMaterial>) -> Result<LoggedIn<'_>, BootError> {
+        let session = self.session(Arc::clone(&transport), material);
+        let (granted, cluster_id, connection) = session.login_and_connect().await;
+
+        let member = self.join(&granted, transport, connection)?;
+        listeners::open(&member.agent, None, &self.agent_tasks).await.map_err(AgentError::Listeners)?;
+
+        // A later login yields a new token, which the agent and all watches must use from then on.
+        let current_token = {
+            let shared_token = Arc::clone(&member.watcher.token);
+            move || Credential::clone(&shared_token.load())
+        };
+        let replace_token = {
+            let shared_token = Arc::clone(&member.watcher.token);
+            let agent = Arc::clone(&member.agent);
+            move |token: Credential| {
+                agent.tokens.set_all(&token);
+                shared_token.store(Arc::new(token));
+            }
+        };
+        let forwarder = Arc::clone(&member.forwarder);
+        self.background_tasks.spawn(session.run((granted.chain, cluster_id), forwarder, current_token, replace_token));
+
+        Ok(LoggedIn {
+            member,
+            trust_domain: granted.trust_domain,
+            default_allow: granted.grant.default_intention_allow,
+        })
+    }
+
     fn session(&self, transport: SharedTransport, material: Arc<RpcMaterial>) -> Session {
+        // A sidecar stays with the server of its login.
+        let mut servers = self.settings.server_addresses.clone();
+        lictor_runtime::shuffle(&mut servers, &*self.deps.rng);
+
         Session {
             transport,
             material,
-            servers: Box::new({
-                // A sidecar stays with the server of its login.
-                let mut servers = self.settings.server_addresses.clone();
-                lictor_runtime::shuffle(&mut servers, &*self.deps.rng);
-                move || servers.clone()
-            }),
+            servers: Box::new(move || servers.clone()),
             proof: self.settings.login_token.clone(),
             kept: None,
             node: self.settings.node.clone(),
@@ -183,8 +195,7 @@ impl Shared {
         connection: Option<LoginConnection>,
     ) -> Result<&Member, BootError> {
         let token = granted.grant.token.clone();
-        let config =
-            client_agent::configure(&self.settings, token.clone()).map_err(client_agent::AgentError::Config)?;
+        let config = client_agent::configure(&self.settings, token.clone()).map_err(AgentError::Config)?;
         let (agent, forwarder) = client_agent::start(
             config,
             &self.pod.config,
@@ -194,53 +205,88 @@ impl Shared {
             &self.deps,
             &self.agent_tasks,
         )?;
+
         let watcher = QueryWatcher {
             datacenter: Arc::clone(&agent.datacenter),
             token: Arc::new(ArcSwap::from_pointee(token)),
             rng: Arc::clone(&self.deps.rng),
         };
         forwarder.stream_for(&watcher.token);
+
+        let pod_service =
+            |spec: &ServiceSpec| PodService { spec: spec.clone(), inbound_port: spec.inbound_address.port() };
         let registrations = Registrations {
             node: self.settings.node.clone(),
             address: self.settings.address,
             local_address: self.settings.local_address,
-            services: self.settings.services.iter().map(|it| (it.clone(), it.inbound_address.port())).collect(),
+            services: self.settings.services.iter().map(pod_service).collect(),
             upstreams: self.settings.upstreams.clone(),
             pod: self.pod.clone(),
             lists_sockets: self.pod.has_own_namespace(&self.settings),
             has_gained_port: watch::Sender::default(),
         };
+
         Ok(self.member.get_or_init(|| Member { agent, forwarder, watcher, registrations }))
     }
 
+    /// The identity of `service` in the sidecar's own datacenter.
+    fn local_id(&self, trust_domain: &TrustDomain, service: &ServiceName) -> Result<SpiffeId, SpiffeError> {
+        SpiffeId::service(trust_domain, &self.settings.datacenter, service.as_str())
+    }
+
+    /// Starts the watch of the CA roots, and the task that obtains and renews each service's leaf.
     fn renew_certificates(
         &self,
         Member { watcher, forwarder, .. }: &Member,
         publishers: Vec<CredentialsPublisher>,
-        identity: &impl Fn(&str, Option<&str>) -> Result<SpiffeId, SpiffeError>,
+        trust_domain: &TrustDomain,
     ) -> Result<(), SpiffeError> {
         let (publisher, roots) = watch::channel(None);
         let forwarder = Arc::clone(forwarder);
-        self.upkeep_tasks.spawn(watch_roots(watcher.clone(), publisher, move || forwarder.resync()));
+        self.background_tasks.spawn(watch_roots(watcher.clone(), publisher, move || forwarder.resync()));
+
         for (service, publisher) in self.settings.services.iter().zip(publishers) {
             let leaf = Leaf {
                 service: service.name.clone(),
-                id: identity(service.name.as_str(), None)?,
+                id: self.local_id(trust_domain, &service.name)?,
                 watcher: watcher.clone(),
                 clock: Arc::clone(&self.deps.clock),
                 roots: roots.clone(),
                 publisher,
             };
-            self.upkeep_tasks.spawn(leaf.run());
+            self.background_tasks.spawn(leaf.run());
         }
+
         Ok(())
     }
 
-    fn listening_ports(&self) -> Arc<ListeningPorts> {
-        let of_kernel = || ListeningPorts::new(self.application.clone());
-        self.simulation.as_ref().map_or_else(of_kernel, |simulation| Arc::clone(&simulation.listening))
+    /// Where the proxy gets its inbound and upstream plans. Also makes the agent follow the default intention.
+    fn plan_source(&self, member: &Member, default_allow: bool) -> Arc<dyn PlanSource> {
+        let datacenter = self.settings.datacenter.clone();
+        let plans = Arc::new(Plans {
+            watcher: PlanWatcher { queries: member.watcher.clone(), datacenter, default_allow },
+            reported: member.forwarder.default_intention_allow(),
+        });
+
+        self.background_tasks.spawn(Arc::clone(&plans).configure(Arc::clone(&member.agent)));
+        plans
     }
 
+    fn start_telemetry(&self, watcher: &QueryWatcher) {
+        telemetry::report_traffic(&self.metrics, watcher, &self.background_tasks);
+        if let Some(first) = self.settings.services.first() {
+            telemetry::export_spans(&self.metrics, watcher, &first.name, &self.deps.resolver, &self.background_tasks);
+        }
+    }
+
+    fn listening_ports(&self) -> Arc<ListeningPorts> {
+        match &self.simulation {
+            Some(simulation) => Arc::clone(&simulation.listening),
+            None => ListeningPorts::new(self.application.clone()),
+        }
+    }
+
+    /// Builds each service's inbound proxy, and starts the watch of its intentions.
     fn watch_intentions(
         &self,
         plans: &Arc<dyn PlanSource>,
@@ -248,32 +294,44 @@ impl Shared {
         transparent: Option<&Transparent>,
         listening: Option<&Arc<ListeningPorts>>,
     ) -> Vec<Inbound> {
-        let (tls, drain, tasks) = (self.tls.clone(), self.drain.clone(), self.inbound_tasks.clone());
-        let acceptor = Acceptor::new(tls, &self.proxy_deps(), &self.metrics, drain, tasks);
+        let acceptor = Acceptor::new(
+            self.tls.clone(),
+            &self.proxy_deps(),
+            &self.metrics,
+            self.drain.clone(),
+            self.inbound_tasks.clone(),
+        );
         let reserved = self.pod.reserved_ports(&self.settings);
-        let half = |(service, own): (&crate::ServiceSpec, &Credentials)| {
+
+        let mut inbounds = Vec::new();
+        for (service, own) in self.settings.services.iter().zip(credentials) {
             let intentions = guards::watch(
                 Arc::clone(plans),
                 &service.name,
                 self.dialer(own),
                 guards::Host::Service,
-                &self.upkeep_tasks,
+                &self.background_tasks,
             );
+
             let application = SocketAddr::new(self.settings.local_address, service.port);
             let mut inbound = acceptor.inbound(service.name.clone(), application, own.clone(), intentions);
             inbound.application = self.application.clone();
             // Kubernetes' RBAC alone decides who may tap a pod.
             inbound.serves_taps = self.pod.config.readiness.is_none();
-            inbound.ports.health = listening.map(|it| Arc::clone(it) as Arc<dyn PortHealth>);
+
+            inbound.ports.health = listening.map(|ports| Arc::clone(ports) as Arc<dyn PortHealth>);
+            // The pod's other ports belong to its first service.
             if self.settings.services.first() == Some(service) {
                 inbound.ports.accepts_any = transparent.is_some();
                 inbound.ports.declared = self.pod.config.mesh_ports.as_slice().into();
             }
-            inbound.ports.published = transparent.map(|it| it.ports_of(&service.name));
+            inbound.ports.published = transparent.map(|transparent| transparent.ports_of(&service.name));
             inbound.ports.reserved = Arc::clone(&reserved);
-            inbound
-        };
-        self.settings.services.iter().zip(credentials).map(half).collect()
+
+            inbounds.push(inbound);
+        }
+
+        inbounds
     }
 
     /// Opens each upstream's listener once its endpoints are known or `FIRST_INSTANCES` has elapsed.
@@ -282,34 +340,87 @@ impl Shared {
         plans: &Arc<dyn PlanSource>,
         ports: Vec<BoundPort>,
         credentials: &[Credentials],
-        identity: &impl Fn(&str, Option<&str>) -> Result<SpiffeId, SpiffeError>,
+        trust_domain: &TrustDomain,
     ) -> Result<(), BootError> {
         // The application is one process, so outbound connections use the identity of its first service.
         let (Some(own), Some(first)) = (credentials.first(), self.settings.services.first()) else { return Ok(()) };
         let deadline = Instant::now() + FIRST_INSTANCES;
-        let mut halves = Vec::new();
+
+        let mut followed = Vec::new();
         for (spec, port) in self.settings.upstreams.iter().zip(or_none(ports)) {
-            let datacenter = spec.datacenter.as_deref();
-            let expected = identity(spec.service.as_str(), datacenter)?;
+            let datacenter = spec.datacenter.as_deref().unwrap_or(&self.settings.datacenter);
+            let expected = SpiffeId::service(trust_domain, datacenter, spec.service.as_str())?;
             let upstream = Arc::new(Upstream::new(spec.service.clone(), expected));
-            let (mut proxy, declared) = (registration(&first.name), self.pod.upstream(spec));
+
+            let mut proxy = registration(&first.name);
+            let declared = self.pod.upstream(spec);
             proxy.locality.clone_from(&self.pod.locality);
-            self.upkeep_tasks.spawn(Arc::clone(&upstream).follow(Arc::clone(plans), proxy, declared));
-            halves.push((upstream, port));
+            self.background_tasks.spawn(Arc::clone(&upstream).follow(Arc::clone(plans), proxy, declared));
+            followed.push((upstream, port));
         }
-        let upstreams = halves.iter().map(|(upstream, _)| Arc::clone(upstream)).collect();
+
+        let upstreams = followed.iter().map(|(upstream, _)| Arc::clone(upstream)).collect();
         // Cannot fail: boot runs once.
         let _ = self.upstreams.set(upstreams);
-        for (upstream, port) in halves {
+
+        for (upstream, port) in followed {
             if timeout_at(deadline, upstream.loaded()).await.is_err() {
                 tracing::warn!(service = %upstream.service(), "timed out waiting for upstream instances; continuing");
             }
+
             let Some(port) = port else { continue };
             let what = format!("the upstream {}", upstream.service());
             let outbound = Outbound::new(upstream, self.dialer(own));
             port.serve_on(&self.pod.workers, &self.outbound_tasks, |listener| outbound.serve(listener))
                 .map_err(|source| BootError::Listen { what, source })?;
         }
+
+        Ok(())
+    }
+
+    /// Opens the listeners for redirected connections and DNS queries, once the address table is known.
+    async fn open_redirected(
+        &self,
+        transparent: &mut Transparent,
+        member: &Member,
+        credentials: &[Credentials],
+        trust_domain: &TrustDomain,
+    ) -> Result<Option<Arc<Redirected>>, BootError> {
+        // As for upstreams, the application has the identity of its first service.
+        let (Some(own), Some(first)) = (credentials.first(), self.settings.services.first()) else { return Ok(None) };
+
+        self.step.send_replace(Step::AwaitingAddressTable);
+        transparent.loaded().await;
+
+        let id = self.local_id(trust_domain, &first.name)?;
+        let opened =
+            transparent.open_outbound(&member.agent, &member.watcher, &self.dialer(own), id, &self.pod.workers);
+        opened.map(Some).map_err(BootError::redirected)
+    }
+
+    /// Opens each service's inbound listener once its intentions are known.
+    async fn open_inbound(&self, inbounds: &[Inbound], ports: Vec<BoundPort>) -> Result<(), BootError> {
+        // The first service's settings decide where the pod's metrics are served besides the health port.
+        let mut metrics = Some(self.metrics.clone());
+
+        for (inbound, port) in inbounds.iter().cloned().zip(or_none(ports)) {
+            // A pure client accepts no connections.
+            let has_main_port = inbound.main_port != 0;
+            if !has_main_port && !inbound.ports.accepts_any {
+                continue;
+            }
+
+            inbound.ready().await;
+
+            let Some(port) = port else { continue };
+            let what = format!("the service {}", inbound.service);
+            if has_main_port {
+                self.inbound_tasks.spawn(inbound.clone().serve_exposed(port.address().ip(), metrics.take()));
+            }
+            port.serve_on(&self.pod.workers, &self.inbound_tasks, |listener| inbound.serve(listener))
+                .map_err(|source| BootError::Listen { what, source })?;
+        }
+
         Ok(())
     }
 

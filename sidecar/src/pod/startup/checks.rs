@@ -17,37 +17,50 @@ impl Shared {
         inbounds: Vec<Inbound>,
         listening: Option<Arc<ListeningPorts>>,
     ) {
-        let (local, registrations, tasks) = (&member.agent.local, &member.registrations, &self.upkeep_tasks);
+        let local = &member.agent.local;
+        let registrations = &member.registrations;
+        let tasks = &self.background_tasks;
+
         if let Some(readiness) = self.pod.config.readiness.clone() {
             tasks.spawn(readiness::run(readiness, self.prober(), registrations.readiness_checks(local)));
         }
+
         let Some(listening) = listening else { return };
-        let (mut services, mut reports) = (Vec::new(), Vec::new());
+        let mut services = Vec::new();
+        let mut reports = Vec::new();
         for (spec, inbound) in self.settings.services.iter().zip(inbounds) {
+            // A pure client has no port to check.
             if inbound.main_port == 0 && !inbound.ports.accepts_any {
                 continue;
             }
+
             let (publisher, ports) = watch::channel(ServicePorts::default());
             if inbound.main_port == 0 {
                 tasks.spawn(Arc::clone(self).register_with_first_port(ports.clone()));
             }
-            reports.extend(registrations.port_checks(local, spec).map(|it| it.report(ports, ServicePorts::evaluate)));
+            if let Some(checks) = registrations.port_checks(local, spec) {
+                reports.push(checks.report(ports, ServicePorts::evaluate));
+            }
             services.push((inbound, publisher));
         }
+
         if !services.is_empty() {
             tasks.spawn(listening.follow(services));
         }
-        reports.into_iter().for_each(|report| tasks.spawn(report));
+        for report in reports {
+            tasks.spawn(report);
+        }
     }
 
     /// Registers the proxy of a service without a port once a Service selects the pod, unless the drain has begun.
     async fn register_with_first_port(self: Arc<Self>, mut ports: watch::Receiver<ServicePorts>) {
         let registering = async {
             let has_port = ports.wait_for(|ports| !ports.is_empty()).await.is_ok();
-            if let Some(member) = self.member.get().filter(|_| has_port) {
+            if has_port && let Some(member) = self.member.get() {
                 member.registrations.register_late_proxy(&member.agent.local, &member.watcher).await;
             }
         };
+
         tokio::select! {
             biased;
             () = self.drain.reached(Phase::Leaving) => {}

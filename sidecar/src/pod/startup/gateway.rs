@@ -22,8 +22,10 @@ use lictor_types::ServiceName;
 use lictor_types::address_table::GATEWAY_META;
 use tokio::sync::watch;
 
-use super::{Member, Prepared, Shared, Sidecar, SidecarAddresses, StartError, listen_admin};
-use crate::pod::admin::{Listener, Step};
+use super::{
+    BoundPorts, Member, Prepared, Shared, Sidecar, SidecarAddresses, StartError, health_address, listen_admin,
+};
+use crate::pod::admin::Step;
 use crate::pod::settings::PodSettings;
 use crate::settings::SidecarSettings;
 
@@ -97,14 +99,17 @@ impl Sidecar {
             let error = SettingsError::Missing("a gateway has one service, no upstreams and no redirection rules");
             return Err(StartError::Settings(vec![error]));
         }
+
         pod.gateway = Some(role);
         settings.node_meta.insert(GATEWAY_META.into(), role.kind.as_str().into());
         let mut prepared = Prepared::new(&mut settings, &pod, &deps)?;
         prepared.gateway = Some(serve);
+
         let admin = listen_admin(&settings, &pod)?;
-        let health = admin.iter().find(|(kind, ..)| *kind == Listener::Health).map(|(_, address, _)| *address);
+        let health = health_address(&admin);
         let addresses = SidecarAddresses { inbound: Vec::new(), upstreams: Vec::new(), health };
-        let (shared, credentials) = Shared::start(settings, pod, deps, prepared, (Vec::new(), Vec::new(), None));
+
+        let (shared, credentials) = Shared::start(settings, pod, deps, prepared, BoundPorts::default());
         Ok(Self::serving(shared, credentials, addresses, admin))
     }
 }
@@ -115,11 +120,14 @@ impl Shared {
         self: &Arc<Self>,
         member: &Member,
         plans: Arc<dyn PlanSource>,
-        (service, id, credentials): (ServiceName, SpiffeId, Credentials),
+        service: ServiceName,
+        id: SpiffeId,
+        credentials: Credentials,
         serve: ServeGateway,
     ) {
         // The renewal task owns the publisher, so it is dropped only at shutdown.
         credentials.clone().ready().await;
+
         let serving = serve(GatewayHost {
             service,
             id,
@@ -140,10 +148,12 @@ impl Shared {
                 broken.send_replace(Some(error));
             }
         });
+
         self.step.send_replace(Step::Registering);
         let local = &member.agent.local;
         member.registrations.register(local, &member.watcher).await;
+
         let check = member.registrations.gateway_check(local);
-        self.upkeep_tasks.spawn(check.report(self.gateway_status.subscribe(), GatewayStatus::clone));
+        self.background_tasks.spawn(check.report(self.gateway_status.subscribe(), GatewayStatus::clone));
     }
 }

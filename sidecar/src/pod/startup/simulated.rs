@@ -14,7 +14,7 @@ use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
 use lictor_types::traffic::{Direction, Edge};
 
-use super::{Prepared, Shared, Sidecar, SidecarAddresses, StartError};
+use super::{BoundPorts, Prepared, Shared, Sidecar, SidecarAddresses, StartError};
 use crate::pod::port_health::ListeningPorts;
 use crate::pod::settings::PodSettings;
 use crate::settings::SidecarSettings;
@@ -30,7 +30,14 @@ pub struct SimulatedSidecar {
 pub(super) struct Simulation {
     pub(super) listening: Arc<ListeningPorts>,
     /// What the listeners would hand their connections to. Set at the end of the start.
-    pub(super) handlers: OnceLock<(Vec<Inbound>, Option<Arc<Redirected>>)>,
+    pub(super) handlers: OnceLock<Handlers>,
+}
+
+pub(super) struct Handlers {
+    /// One per service.
+    pub(super) inbounds: Vec<Inbound>,
+    /// Only in transparent mode.
+    pub(super) redirected: Option<Arc<Redirected>>,
 }
 
 impl SimulatedSidecar {
@@ -44,8 +51,10 @@ impl SimulatedSidecar {
         let simulation = Arc::new(Simulation { listening, handlers: OnceLock::new() });
         prepared.simulation = Some(Arc::clone(&simulation));
         prepared.transport = prepared.transport.with_source(settings.address);
+
         let transparent = pod.redirect.as_ref().map(|rules| Transparent::without_ports(rules, &settings));
-        let (shared, _) = Shared::start(settings, pod, deps, prepared, (Vec::new(), Vec::new(), transparent));
+        let ports = BoundPorts { transparent, ..BoundPorts::default() };
+        let (shared, _) = Shared::start(settings, pod, deps, prepared, ports);
         Ok(Self { shared, simulation })
     }
 
@@ -65,7 +74,7 @@ impl SimulatedSidecar {
 
     /// Does what a redirected connection to `dialled` causes before an instance is dialled, and returns its upstream.
     pub fn call(&self, dialled: SocketAddr) -> Boxed<'_, Option<Arc<Upstream>>> {
-        Box::pin(async move { self.simulation.handlers.get()?.1.as_ref()?.upstream_at(dialled).await })
+        Box::pin(async move { self.simulation.handlers.get()?.redirected.as_ref()?.upstream_at(dialled).await })
     }
 
     /// The upstream at `position` of the settings.
@@ -77,7 +86,9 @@ impl SimulatedSidecar {
     pub async fn until_decision(&self, caller: &SpiffeId, is_allowed: bool) {
         // A sidecar that fails to start has no handlers, and never decides.
         let _ = self.started().await;
-        let Some((inbounds, _)) = self.simulation.handlers.get() else { return std::future::pending().await };
+        let Some(Handlers { inbounds, .. }) = self.simulation.handlers.get() else {
+            return std::future::pending().await;
+        };
         for inbound in inbounds {
             inbound.until_decision(caller, is_allowed).await;
         }

@@ -1,0 +1,100 @@
+//! The drain and the stop, which undo the start in reverse order.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_proxy::inbound::Phase;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::{Shared, Sidecar};
+use crate::pod::drain;
+use crate::pod::handover::{self, HANDOVER_LIMIT};
+
+/// How much longer a pod accepts connections if its application is held. It also covers callers outside the mesh,
+/// which follow the Service's endpoints.
+const HELD_GRACE: Duration = Duration::from_millis(1500);
+/// Timeout for each group of tasks to stop.
+const STOP_LIMIT: Duration = Duration::from_secs(2);
+
+impl Sidecar {
+    /// Deregisters, stops accepting inbound connections, and returns once open ones have closed or the drain timeout
+    /// expires. Outbound connections are still proxied. A second call waits for the first.
+    pub async fn drain(&self) {
+        self.shared.drain.begin();
+        self.shared.drain.reached(Phase::Drained).await;
+    }
+
+    /// Drains, then stops everything in the reverse order of the start, within `limit` and a few seconds for the rest.
+    pub async fn stop(self, limit: Duration) {
+        let Self { shared, health_tasks, .. } = self;
+        let deadline = Instant::now() + limit;
+
+        shared.drain.begin();
+        if timeout_at(deadline, shared.drain.reached(Phase::Drained)).await.is_err() {
+            tracing::warn!("shutdown deadline reached while draining; closing open connections");
+        }
+
+        let mut is_clean = shared.inbound_tasks.stop(STOP_LIMIT).await;
+        is_clean &= shared.outbound_tasks.stop(STOP_LIMIT).await;
+        is_clean &= shared.background_tasks.stop(STOP_LIMIT).await;
+
+        if let Some(member) = shared.member.get() {
+            // Stop anti-entropy first, or it would register the node again.
+            member.agent.local.stop(STOP_LIMIT).await;
+
+            let token = member.watcher.token();
+            let leaving = member.forwarder.leave(&token, shared.settings.node.clone());
+            match timeout(STOP_LIMIT, leaving).await {
+                Ok(Ok(())) => tracing::info!("left the datacenter"),
+                Ok(Err(error)) => tracing::warn!(%error, "graceful leave failed"),
+                Err(_) => tracing::warn!("graceful leave timed out"),
+            }
+        }
+
+        is_clean &= shared.agent_tasks.stop(STOP_LIMIT).await;
+        is_clean &= health_tasks.stop(STOP_LIMIT).await;
+        if !is_clean {
+            tracing::warn!("timed out waiting for tasks to stop");
+        }
+    }
+}
+
+impl Shared {
+    /// Runs the drain once it is requested.
+    pub(super) async fn leave(self: Arc<Self>) {
+        self.drain.reached(Phase::Leaving).await;
+        let began = Instant::now();
+        let limit = self.settings.drain_limit;
+        let is_held = self.pod.config.holds_application;
+        let member = self.member.get();
+
+        // Only a pod has a controller that starts a successor.
+        if let Some(member) = member
+            && self.pod.config.readiness.is_some()
+        {
+            let deadline = began + HANDOVER_LIMIT.min(limit / 5);
+            for service in self.settings.services.iter().filter(|service| member.registrations.has_proxy(service)) {
+                let successor = handover::wait(&member.watcher, &service.name, &self.settings.node, is_held);
+                if timeout_at(deadline, successor).await.is_err() {
+                    tracing::info!(service = %service.name, "no newer instance is healthy; deregistering anyway");
+                }
+            }
+        }
+
+        let withdraw = async {
+            let earliest = Instant::now() + if is_held { HELD_GRACE.min(limit / 10) } else { Duration::ZERO };
+            if let Some(member) = member {
+                member.registrations.withdraw(&member.agent.local).await;
+            }
+            tokio::time::sleep_until(earliest).await;
+        };
+
+        let grace = match self.pod.gateway {
+            // Load balancers follow a gateway's readiness, and are slower than the catalog.
+            Some(role) if self.gateway_status.borrow().is_ok() => role.accept_limit,
+            _ => drain::GRACE,
+        };
+        let inbound = self.metrics.inbound.connections.clone();
+        drain::run(self.drain.clone(), withdraw, inbound, grace, limit.saturating_sub(began.elapsed())).await;
+    }
+}
