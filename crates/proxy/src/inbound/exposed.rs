@@ -18,8 +18,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::Instrument;
 
+use super::application::Application;
 use super::client_cert;
-use super::http::Application;
 use super::intention::{Intentions, Rules};
 use super::listener::Inbound;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};

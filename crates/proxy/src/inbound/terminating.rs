@@ -25,8 +25,9 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use super::drain::Phase;
+use super::handshake::HANDSHAKE_LIMIT;
 use super::intention::Intentions;
-use super::listener::{Acceptor, HANDSHAKE_LIMIT, Inbound, Listener, MAX_UNAUTHENTICATED};
+use super::listener::{Acceptor, Inbound, Listener, MAX_UNAUTHENTICATED};
 use super::opening::Opening;
 use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::memory;
@@ -138,7 +139,7 @@ impl Terminating {
             let error = format_args!("the gateway has no linked service for the SNI {server_name:?}");
             return counters.failures.record("", Some(caller.ip()), 0, FailureCause::Other, &error);
         };
-        served.inbound.clone().take(Opening::Read(start), caller, &served.listener, permit).await;
+        served.inbound.clone().proxy(Opening::Read(start), caller, &served.listener, permit).await;
     }
 
     /// The service of `NAME.NAMESPACE.DATACENTER.internal.TRUST_DOMAIN`; see [`lictor_identity::mesh_server_name`].

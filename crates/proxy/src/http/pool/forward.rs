@@ -29,14 +29,18 @@ impl Pool {
         is_https: bool,
         connect: &Connect<'_>,
     ) -> Response<ResponseBody> {
+        // A client that logs in per connection, as with NTLM, shares none.
         let private = exchange.client.private_pools.get(self, &exchange.head.headers);
         let pool = private.as_ref().unwrap_or(self);
+        let head = edited.unwrap_or(&exchange.head);
+
         let mut interrupt = exchange.interrupt();
         let sent = tokio::select! {
             biased;
             failure = interrupt.wait() => Err(failure),
-            sent = pool.send(&exchange, edited.unwrap_or(&exchange.head), Replay::new(body, &exchange, hop, 0), hop, is_https, connect) => sent,
+            sent = pool.send(&exchange, head, Replay::new(body, &exchange, hop, 0), hop, is_https, connect) => sent,
         };
+
         match sent {
             Ok(response) => response::proxied(exchange, response, interrupt, None).await,
             Err(failure) => response::local_reply(exchange, failure),
@@ -52,22 +56,27 @@ impl Pool {
         is_https: bool,
         connect: &Connect<'_>,
     ) -> Result<(Response<UpstreamBody>, Connection), Failure> {
-        let (mut resends, mut was_delivered) = (0, false);
+        let mut resends = 0;
+        let mut was_delivered = false;
         let is_repeatable = exchange.head.method.is_idempotent() && body.is_empty();
+
         loop {
             let mut head = Cow::Borrowed(head);
             message::for_hop(&mut head, hop, is_https)?;
+
             // The server may be closing the other idle connections too.
             let pooled = if was_delivered { None } else { self.take(hop, is_repeatable) };
             let mut connection = match pooled {
                 Some(connection) => connection,
                 None => connect(Arc::clone(self)).await?,
             };
+
             let sent = match connection.send(head, body.attempt(hop), exchange).await {
                 Ok(response) => return Ok((response, connection)),
                 Err(sent) => sent,
             };
             tracing::debug!(error = ?sent.error, "request to the application failed");
+
             if resends == RESENDS_MAX || !sent.kind.allows_resend(&exchange.head.method) || !body.rewind() {
                 return Err(sent.kind.failure(was_delivered));
             }

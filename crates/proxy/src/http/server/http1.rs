@@ -20,25 +20,20 @@ use crate::http::http1::{self, Decoder, Framing, RequestHead, RequestParser};
 impl Server {
     /// Serves requests until the connection ends, or until `idle` expires between two of them.
     pub(super) async fn http1(&self, io: Downstream, mut idle: Timer, closing: &mut Closing<'_>) {
-        let (io, mut parser) = (Arc::new(Mutex::new(io)), RequestParser::new(self.head_max));
+        let io = Arc::new(Mutex::new(io));
+        let mut parser = RequestParser::new(self.head_max);
+
         loop {
-            let mut deadline = None;
             // Boxed, so that an idle connection's task stays small.
-            let exchange = poll_fn(|cx| {
-                let polled = poll_request(&mut io.lock(), &mut parser, &mut deadline, cx);
-                match polled {
-                    Poll::Pending if deadline.is_none() && has_expired(&mut idle, cx) => Poll::Ready(None),
-                    Poll::Pending => Pin::new(&mut *closing).poll(cx).map(|()| None),
-                    Poll::Ready(request) => Poll::Ready(request),
-                }
-            });
-            let Some(exchange) = exchange.await.map(|request| Box::pin(self.exchange(&io, request, closing))) else {
-                break;
+            let exchange = match next_request(&io, &mut parser, &mut idle, closing).await {
+                Some(request) => Box::pin(self.exchange(&io, request, closing)),
+                None => break,
             };
             let is_persistent = match exchange.await {
                 Ok(is_persistent) => is_persistent,
                 Err(error) => return tracing::debug!(client = %self.client.remote, %error, "HTTP connection failed"),
             };
+
             let tunnel = self.client.activity.tunnel.lock().take();
             if let Some(tunnel) = tunnel {
                 // Behind an unfinished body, the client's bytes are not yet of the new protocol.
@@ -47,6 +42,7 @@ impl Server {
                 }
                 return;
             }
+
             if !is_persistent || closing.is_terminated() {
                 break;
             }
@@ -54,6 +50,7 @@ impl Server {
                 idle.as_mut().reset(Instant::now() + limit);
             }
         }
+
         Box::pin(Lent(&io).close()).await;
     }
 
@@ -64,18 +61,42 @@ impl Server {
         request: RequestHead,
         closing: &mut Closing<'_>,
     ) -> io::Result<bool> {
-        let (mut reply, body) = (Reply::new(io, &self.client, &request), body(io, &request));
+        let mut reply = Reply::new(io, &self.client, &request);
+        let body = body(io, &request);
         let mut responding = Arc::clone(&self.handler).handle(request.parts, body, Arc::clone(&self.client));
+
         let response = poll_fn(|cx| {
             let response = ready!(reply.poll_head(&mut responding, cx));
+            // The response's head must announce it if the connection closes after it.
             reply.is_persistent &= Pin::new(&mut *closing).poll(cx).is_pending() && !closing.is_terminated();
             Poll::Ready(response)
         });
         let response = response.await?;
         drop(responding);
+
         reply.send(response).await?;
         Ok(reply.is_persistent)
     }
+}
+
+/// Waits for a request's head. `None` if the connection is to close instead.
+fn next_request(
+    io: &Mutex<Downstream>,
+    parser: &mut RequestParser,
+    idle: &mut Timer,
+    closing: &mut Closing<'_>,
+) -> impl Future<Output = Option<RequestHead>> {
+    let mut head_deadline = None;
+
+    poll_fn(move |cx| {
+        let polled = poll_request(&mut io.lock(), parser, &mut head_deadline, cx);
+        match polled {
+            Poll::Ready(request) => Poll::Ready(request),
+            // A head that has begun is under its own timeout.
+            Poll::Pending if head_deadline.is_none() && has_expired(idle, cx) => Poll::Ready(None),
+            Poll::Pending => Pin::new(&mut *closing).poll(cx).map(|()| None),
+        }
+    })
 }
 
 fn has_expired(timer: &mut Timer, cx: &mut Context<'_>) -> bool {
@@ -98,6 +119,7 @@ fn poll_request(
             Ok(request) => return Poll::Ready(request),
             Err(failure) => break failure,
         }
+
         match io.stream.poll_peek_more(cx) {
             Poll::Ready(Ok(true)) => {}
             Poll::Ready(_) => return Poll::Ready(None),
@@ -108,6 +130,7 @@ fn poll_request(
             }
         }
     };
+
     let invalid = std::mem::take(io.stream.peeked_mut());
     io.count_received(invalid.len());
     Poll::Ready(Some(RequestHead::refused(&invalid, failure)))
@@ -116,6 +139,8 @@ fn poll_request(
 /// The body that follows `request`.
 fn body(shared: &Arc<Mutex<Downstream>>, request: &RequestHead) -> Incoming {
     let mut io = shared.lock();
+
+    // Most bodies are empty or arrive with their head, and need no reader.
     if let Framing::Length(length) = request.framing
         && length <= io.stream.peeked().len() as u64
     {
@@ -123,6 +148,7 @@ fn body(shared: &Arc<Mutex<Downstream>>, request: &RequestHead) -> Incoming {
         io.count_received(length as usize);
         return Incoming::Complete(http1::take(io.stream.peeked_mut(), length as usize));
     }
+
     io.upload = Upload::new(request.framing.into());
     Incoming::Http1(Reader::new(shared, io.upload.decoder))
 }

@@ -1,0 +1,335 @@
+//! Proxies an inbound connection to the application, as bytes or as HTTP requests.
+//!
+//! Invariants
+//! - The application sees a connection or request only after the peer is authenticated and intentions authorize it.
+//! - A new denial ends open connections and requests as soon as the proxy receives it.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_identity::SpiffeId;
+use tokio::time::Instant;
+
+use super::addresses::Reach;
+use super::application::Application;
+use super::drain::Phase;
+use super::failures::{InboundCall, edge_of};
+use super::guard::Guarding;
+use super::handshake::Accepted;
+use super::http::Authorizer;
+use super::intention::{Access, Opaque, Rules};
+use super::listener::{Inbound, Listener};
+use super::mesh_ports::Port;
+use super::opening::Opening;
+use super::screen::Screened;
+use crate::http::detect::{Detected, detect};
+use crate::http::exchange::{Client, Outcome};
+use crate::http::server::{HEAD_MAX, Server};
+use crate::io::connections::ConnectionGuard;
+use crate::io::copy::End;
+use crate::io::socket;
+use crate::io::stream::Stream;
+use crate::io::wake_filter::when_woken;
+use crate::telemetry::metrics::count;
+use crate::telemetry::{EdgeMetrics, FailureCause, Rejection};
+
+const UNNAMED_PORT_CLOSED: &str =
+    "the application does not listen on the port, or only on loopback, which needs a Service that names the port";
+const PORT_REFUSED: &str = "the port is the proxy's, another service's, or not declared as a mesh port";
+
+impl Inbound {
+    /// Authenticates, authorizes and proxies one connection. `unauthenticated` counts it until its handshake ends.
+    ///
+    /// Each step is boxed, so that a connection holds only the memory of the one that it is in.
+    pub(crate) async fn proxy(
+        mut self,
+        opening: Opening,
+        caller: SocketAddr,
+        shared: &Listener,
+        unauthenticated: ConnectionGuard,
+    ) {
+        let Some((mut accepted, permits)) = Box::pin(self.admit(opening, caller, shared)).await else { return };
+        drop(unauthenticated);
+
+        if accepted.is_tap {
+            // Sessions have a limit of their own, and must not prolong a drain.
+            drop(permits);
+            return Box::pin(self.serve_tap(accepted)).await;
+        }
+
+        self.intentions.peer = accepted.cluster.take();
+        let verdict = self.intentions.authorize(&accepted.peer);
+        // A clone, so that `self.intentions` still reports any change since the verdict.
+        let rules = self.intentions.clone().current().unwrap_or_default();
+        let is_audited = verdict == Ok(Access::Audited);
+        let is_http_service = accepted.port == Port::Main && rules.settings.protocol.is_http();
+
+        let detected = tokio::select! {
+            biased;
+            () = self.ended() => return,
+            detected = Box::pin(self.detect(&mut accepted, caller, &rules, verdict, is_http_service)) => detected,
+        };
+
+        match detected {
+            Detected::Http => Box::pin(self.serve_http(accepted, caller, rules, shared)).await,
+            Detected::Bytes(Some((application, ()))) => {
+                drop(rules);
+                Box::pin(self.relay(accepted, application, caller, is_http_service, is_audited)).await;
+            }
+            // The failure is reported, and dropping the connection resets it.
+            Detected::Bytes(None) => {}
+        }
+    }
+
+    /// Decides between HTTP and bytes. For bytes it applies the connection's `verdict`, and connects to the application.
+    async fn detect(
+        &self,
+        accepted: &mut Accepted,
+        caller: SocketAddr,
+        rules: &Rules,
+        verdict: Result<Access, String>,
+        is_http_service: bool,
+    ) -> Detected<()> {
+        // Each request gets its own verdict, and a denied one a response.
+        if is_http_service && (rules.needs_http || verdict.is_err()) {
+            return Detected::Http;
+        }
+
+        let call = self.call(caller, Some(&accepted.peer), accepted.port);
+        let denial = match (verdict, &rules.guarding) {
+            (Err(reason), _) => Some(reason),
+            // A rate limit counts the requests of an HTTP service, and the connections of any other.
+            (Ok(_), Guarding::By(guard)) if !is_http_service && !guard.admits_connection() => {
+                Some("the service's rate limit is exceeded".into())
+            }
+            (Ok(_), _) => None,
+        };
+        if let Some(reason) = denial {
+            count(&self.counters.denied);
+            tracing::info!(service = %self.service, peer = %accepted.peer, %caller, reason, "inbound connection denied");
+            call.record(FailureCause::Denied, &reason);
+            self.reject(call, Rejection::Denied);
+            return Detected::Bytes(None);
+        }
+
+        let connect = Box::pin(self.connect(call, accepted.port, rules.settings.connect_timeout));
+        if is_http_service { detect(&mut accepted.stream, connect).await } else { Detected::Bytes(connect.await) }
+    }
+
+    /// Connects to the application for a TCP connection. Counts and logs a failure.
+    async fn connect(&self, call: InboundCall<'_>, port: Port, limit: Duration) -> Option<(Stream, ())> {
+        let connected = match port {
+            Port::Main | Port::Named(_) => match &self.external {
+                Some(external) if port == Port::Main => Box::pin(external.dial(None, limit)).await,
+                _ => self.application.dial(call.port, Reach::All, limit).await.map(Stream::from),
+            },
+            Port::Unnamed(number) => self.connect_unnamed(number, limit).await,
+            Port::Refused(number) => {
+                count(&self.counters.denied);
+                tracing::info!(service = %self.service, caller = %call.caller, port = number,
+                    "rejected connection: not a mesh port of the service");
+                call.record(FailureCause::Other, &PORT_REFUSED);
+                // The handshake did not agree to the port, so the caller counts the edge's failure.
+                return None;
+            }
+        };
+
+        match connected {
+            Ok(application) => Some((application, ())),
+            Err(error) => {
+                self.report_unreachable(call, &error);
+                None
+            }
+        }
+    }
+
+    /// Connects to a port that no Service names. A listener on loopback is private to the pod until one does.
+    async fn connect_unnamed(&self, port: u16, limit: Duration) -> io::Result<Stream> {
+        match self.application.dial(port, Reach::External, limit).await {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
+            connected => return connected.map(Stream::from),
+        }
+
+        // The caller may have learnt of a new Service before this proxy has.
+        if !self.ports.is_published_soon(port).await {
+            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, UNNAMED_PORT_CLOSED));
+        }
+        self.application.dial(port, Reach::All, limit).await.map(Stream::from)
+    }
+
+    pub(super) fn report_unreachable(&self, call: InboundCall<'_>, error: &io::Error) {
+        count(&self.counters.unreachable);
+        call.report_unreachable(error);
+        self.reject(call, Rejection::Unreachable);
+    }
+
+    /// Counts a connection that is not carried for its caller. One that has not authenticated counts at its own proxy.
+    fn reject(&self, call: InboundCall<'_>, rejection: Rejection) {
+        if let Some(identity) = call.identity {
+            self.edge(identity).reject(rejection, &call.caller);
+        }
+    }
+
+    fn edge(&self, caller: &SpiffeId) -> Arc<EdgeMetrics> {
+        edge_of(&self.counters, self.service.as_str(), caller, self.intentions.peer.as_deref())
+    }
+
+    pub(super) fn call<'a>(
+        &'a self,
+        caller: SocketAddr,
+        identity: Option<&'a SpiffeId>,
+        port: Port,
+    ) -> InboundCall<'a> {
+        InboundCall { counters: &self.counters, caller, identity, port: self.number(port) }
+    }
+
+    pub(super) fn number(&self, port: Port) -> u16 {
+        match port {
+            Port::Main => self.main_port,
+            Port::Named(number) | Port::Unnamed(number) | Port::Refused(number) => number,
+        }
+    }
+
+    /// Copies bytes until both sides have closed, the peer is denied, or the proxy ends its connections.
+    async fn relay(
+        &self,
+        accepted: Accepted,
+        mut application: Stream,
+        caller: SocketAddr,
+        is_http_service: bool,
+        is_audited: bool,
+    ) {
+        let Accepted { mut stream, peer, port, .. } = accepted;
+        let mut intentions = self.intentions.clone();
+        let began = Instant::now();
+
+        count(&self.counters.carried);
+        if is_http_service {
+            count(&self.counters.not_http);
+        }
+        let mut connection = self.edge(&peer).open_tcp(Some(caller));
+        if is_audited {
+            connection.mark_audited();
+        }
+
+        let opaque = match port {
+            Port::Main if is_http_service => Opaque::Undetected,
+            Port::Main => Opaque::TcpService,
+            _ => Opaque::OtherPort,
+        };
+        let mut is_denied = false;
+        let cut = async {
+            tokio::select! {
+                reason = intentions.until_denied(&peer, opaque) => {
+                    is_denied = true;
+                    tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that is now denied");
+                    self.call(caller, Some(&peer), port).record(FailureCause::Denied, &reason);
+                }
+                () = self.ended() => {}
+            }
+        };
+
+        // An HTTP application would trust a certificate header in these bytes, which no proxy has checked.
+        let mut screened = Screened::new(&mut stream, is_http_service);
+        let (end, (received, sent)) =
+            connection.copy_counted((&mut screened, &mut application), &self.counters.traffic, None, cut).await;
+
+        if let Some(reason) = screened.denial() {
+            is_denied = true;
+            tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that could forge its identity");
+            self.call(caller, Some(&peer), port).record(FailureCause::Denied, &reason);
+        }
+        if is_denied {
+            count(&self.counters.denied);
+            connection.cut(Rejection::Denied);
+        }
+
+        // Only a clean end is passed on as one. Everything else resets both sides.
+        match end {
+            End::Finished => socket::end_on_drop(stream.socket()),
+            End::Broken(error) => {
+                if error.kind() == io::ErrorKind::OutOfMemory {
+                    count(&self.counters.full);
+                }
+                tracing::debug!(service = %self.service, %peer, %error, "inbound connection failed");
+                socket::reset_on_drop(application.socket());
+            }
+            End::Cancelled => socket::reset_on_drop(application.socket()),
+        }
+
+        if let Some(log) = intentions.current().and_then(|rules| rules.access_log.clone()) {
+            let address = self.application_name(self.number(port));
+            let outcome = Outcome::of_bytes(received, sent, Application::names(address));
+            let client = self.client(&stream, caller, peer);
+            log.write(&outcome.record(&client, None, began.elapsed()));
+        }
+    }
+
+    async fn serve_http(&self, accepted: Accepted, caller: SocketAddr, rules: Arc<Rules>, shared: &Listener) {
+        let Accepted { stream, own, peer, .. } = accepted;
+        count(&self.counters.carried);
+        let edge = self.edge(&peer);
+        let _connection = Arc::clone(&edge).open_http();
+
+        let handler = Authorizer::new(
+            Arc::clone(&shared.application),
+            self.intentions.clone(),
+            self.drain.clone(),
+            edge,
+            (own.id(), &peer, stream.peer_certificates()),
+        );
+        let server = Server {
+            handler: Arc::new(handler),
+            client: Arc::new(self.client(&stream, caller, peer)),
+            counters: Arc::clone(&self.counters),
+            tasks: self.tasks.clone(),
+            head_max: rules.settings.max_headers_kb.map_or(HEAD_MAX, |limit| limit as usize * 1024),
+        };
+
+        let refusing = pin!(self.refusing_requests(rules.settings.max_headers_kb));
+        let ended = pin!(self.ended());
+        // The connection may outlive many rules and certificates.
+        drop((rules, own));
+
+        tokio::select! {
+            biased;
+            () = when_woken(ended) => {}
+            () = server.serve(stream, Box::pin(when_woken(refusing))) => {}
+        }
+    }
+
+    async fn serve_tap(&self, Accepted { stream, own, peer, .. }: Accepted) {
+        socket::end_on_drop(stream.socket());
+        tokio::select! {
+            () = self.ended() => {}
+            () = super::tap::serve(self, stream, own.id(), &peer) => {}
+        }
+    }
+
+    fn client(&self, stream: &Stream, caller: SocketAddr, peer: SpiffeId) -> Client {
+        let mut client = Client::of(stream, caller, self.tls.clock(), &self.rng);
+        client.identity = Some(peer);
+        client
+    }
+
+    /// Completes when a caller should send its next requests to another instance.
+    async fn refusing_requests(&self, max_headers_kb: Option<u32>) {
+        tokio::select! {
+            // A connection retains its first limit, and callers pool it indefinitely.
+            () = self.intentions.until_head_limit_changes(max_headers_kb) => {}
+            () = self.drain.reached(Phase::Refusing) => {}
+            () = self.ports.closed(self.main_port), if self.application.socket(self.main_port).is_none() => {}
+        }
+    }
+
+    /// Completes when the drain finishes or the proxy stops.
+    async fn ended(&self) {
+        tokio::select! {
+            () = self.drain.reached(Phase::Drained) => {}
+            () = self.tasks.stopping() => {}
+        }
+    }
+}
