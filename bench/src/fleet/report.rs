@@ -107,7 +107,9 @@ impl Report {
             }
             None => format!("at most {limit} times"),
         });
-        format!("| {phase}: {what} | {result} | {} | {growth} |", target.map(|it| it.to_string()).unwrap_or_default())
+        let target = target.map(|target| format!("{target} {unit}")).unwrap_or_default();
+
+        format!("| {phase}: {what} | {result} | {} | {growth} |", target.trim_end())
     }
 
     fn write(&mut self, line: &Value) -> anyhow::Result<()> {
@@ -125,10 +127,10 @@ mod tests {
         let baseline = vec![json!({ "pods": 100, "phase": "instance", "key": "bytes", "value": 100.0 })];
         let report = Report { pods: 1000, baseline, json: None };
         for (row, expected) in [
-            (INSTANCE_BYTES.is(150.4), "| 150 B | 300 | 1.50 times that of 100 pods; at most 1.5 |"),
+            (INSTANCE_BYTES.is(150.4), "| 150 B | 300 B | 1.50 times that of 100 pods; at most 1.5 |"),
             (
                 INSTANCE_BYTES.is(301.0),
-                "| 301 B **missed** | 300 | 3.01 times that of 100 pods; at most 1.5 **missed** |",
+                "| 301 B **missed** | 300 B | 3.01 times that of 100 pods; at most 1.5 **missed** |",
             ),
             (Row { missing: (2, 9), ..ROLL_TIME.is(5.0) }, "| 5.0 s; 2 of 9 did not get there **missed** |  |  |"),
         ] {

@@ -16,6 +16,8 @@ const MISSED: &str = "**missed**";
 /// Ends a ratio whose rounds disagree on the winner.
 const TIE: &str = " (a tie)";
 const NONE: &str = "–";
+/// The columns of the compared systems.
+const SYSTEMS: [&str; 6] = ["Lictor", "Envoy", "HAProxy", "Consul", "etcd", "without it"];
 
 /// The rows of all tables of a run, in order.
 pub(super) struct Results(Vec<Row>);
@@ -24,6 +26,24 @@ struct Row {
     label: String,
     /// By header.
     cells: BTreeMap<String, String>,
+}
+
+impl Row {
+    /// What was measured, if it misses the target.
+    fn missed_result(&self) -> Option<String> {
+        let (column, cell) = self.cells.iter().find(|(_, cell)| cell.contains(MISSED))?;
+        if cell != MISSED {
+            // The mark follows the value, and the column names the size of the run.
+            return Some(format!("{} ({column})", cell.trim_end_matches(MISSED).trim_end()));
+        }
+
+        // The mark has a column of its own in a comparison.
+        let systems = SYSTEMS.iter().filter_map(|system| {
+            let value = self.cells.get(*system).filter(|value| *value != NONE)?;
+            Some(format!("{system} {value}"))
+        });
+        Some(Vec::from_iter(systems).join("; "))
+    }
 }
 
 impl Results {
@@ -55,9 +75,13 @@ impl Results {
             let table =
                 Vec::from_iter(std::iter::from_fn(|| lines.next_if(|it| it.starts_with('|'))).filter_map(cells));
             ensure!(table.len() >= 2, "no table follows {line}");
-            let rows = if line == RESULTS { self.select(&table[0], &table[2..])? } else { self.missed() };
+            let rows = if line == RESULTS {
+                Vec::from_iter(self.select(&table[0], &table[2..])?.iter().map(|row| row.join(" | ")))
+            } else {
+                Vec::from_iter(self.missed().iter().map(|row| row.join(" | ")))
+            };
             filled += &format!("| {} |\n{}|\n", table[0].join(" | "), "|---".repeat(table[0].len()));
-            filled.extend(rows.iter().map(|row| format!("| {} |\n", row.join(" | "))));
+            filled.extend(rows.iter().map(|row| format!("| {row} |\n")));
         }
         Ok(filled)
     }
@@ -85,15 +109,15 @@ impl Results {
         rows.iter().map(|row| select(row[0])).collect()
     }
 
-    /// Each label with its target, once.
-    fn missed(&self) -> Vec<Vec<&str>> {
+    /// The label, the result and the target of each row that misses its target.
+    fn missed(&self) -> Vec<Vec<String>> {
         let mut rows = Vec::new();
-        for row in self.0.iter().filter(|row| row.cells.values().any(|cell| cell.contains(MISSED))) {
-            let row = vec![&*row.label, row.cells.get("target").map_or(NONE, String::as_str)];
-            if !rows.contains(&row) {
-                rows.push(row);
-            }
+        for row in &self.0 {
+            let Some(result) = row.missed_result() else { continue };
+            let target = row.cells.get("target").map_or(NONE, String::as_str);
+            rows.push(vec![row.label.clone(), result, target.to_owned()]);
         }
+
         rows
     }
 
@@ -134,11 +158,12 @@ progress
         let page = |selected: &str, missed: &str| {
             format!(
                 "| put | 1 |\n\n{RESULTS}\n|  | Lictor | 50 pods |\n|---|---|---|\n{selected}\nprose\n\
-                 {MISSED_ROWS}\n| what | target |\n|---|---|\n{missed}"
+                 {MISSED_ROWS}\n| what | result | target |\n|---|---|---|\n{missed}"
             )
         };
         let filled = results.fill(&page("| start |\n| get | old | old |\n", "| old | 1 |\n")).unwrap();
-        assert_eq!(filled, page("| start | – | 3 s |\n| get | 7/s | – |\n", "| put | 8 |\n| start | 2 |\n"));
+        let missed = "| put | Lictor 9/s | 8 |\n| start | 3 s (50 pods) | 2 |\n";
+        assert_eq!(filled, page("| start | – | 3 s |\n| get | 7/s | – |\n", missed));
         assert_eq!(results.ratios_in("| get |\n| put |\n| start |"), [Bar { label: "put", ratio: 0.9, is_tie: true }]);
     }
 
@@ -156,7 +181,7 @@ progress
         for Row { label, cells } in published_ratios() {
             let ours = leading_number(&cells["Lictor"]).unwrap();
             let is_rate = cells["Lictor"].ends_with("/s") || (label.contains("/s") && !label.ends_with("µs"));
-            let peers = ["Envoy", "HAProxy", "Consul", "etcd", "without it"].iter().filter_map(|name| cells.get(*name));
+            let peers = SYSTEMS[1..].iter().filter_map(|name| cells.get(*name));
             let quotients = peers
                 .filter_map(|cell| leading_number(cell))
                 .map(|peer| if is_rate { ours / peer } else { peer / ours });
