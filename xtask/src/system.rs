@@ -38,6 +38,9 @@ pub(crate) fn cluster(context: &Context) -> Result<Outcome> {
     if process::is_root() {
         install::debian(&["ip"], &["iproute2"])?;
     }
+    // It stands in for the browser in the guide to single sign-on.
+    install::debian(&["curl"], &["curl"])?;
+
     let tests = libtest::list(&mut executable(context, "cluster")?.command())?;
     let mut schedule = schedule::cluster(tests, context.options.full)?;
     if let Some(filter) = &context.options.only {
@@ -82,6 +85,8 @@ pub(crate) fn mesh(context: &Context) -> Result<Outcome> {
     if process::is_root() {
         install::debian(&["curl", "ip", "iptables"], &["curl", "iproute2", "iptables"])?;
     }
+    // The commands of the guides use these.
+    install::debian(&["curl", "jq", "openssl", "python3"], &["curl", "jq", "openssl", "python3"])?;
     install::node()?;
     let mut command = system_test_with_releases(context, "mesh")?;
     if context.options.full {
