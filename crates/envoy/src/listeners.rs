@@ -35,6 +35,7 @@ use crate::access_logs::Logs;
 use crate::extensions::{Direction, extended};
 use crate::resources::same_stream;
 use crate::{ProxySnapshot, UpstreamSnapshot, endpoints, exposed, names, protobuf, rbac, routes, tls, transparent};
+use lictor_proxy_config::guards::has_short_client_cert;
 use lictor_proxy_config::{AccessLog, EscapedSlashes, InboundSettings, Protocol, Settings, Underscores};
 
 mod gateways;
@@ -156,10 +157,11 @@ fn manager_for_callers(snapshot: &ProxySnapshot, stat_prefix: &str, cluster: &st
     if !settings.forwards_client_cert {
         return manager;
     }
+    let has_certificates = !has_short_client_cert(&snapshot.proxy);
     let details = SetCurrentClientCertDetails {
         subject: Some(protobuf::truth(true)),
-        cert: true,
-        chain: true,
+        cert: has_certificates,
+        chain: has_certificates,
         dns: true,
         uri: true,
         ..SetCurrentClientCertDetails::default()
@@ -387,6 +389,16 @@ mod tests {
             ..routes::to("local_app".into())
         });
         assert_eq!(routes.virtual_hosts[0].routes, [expected]);
+    }
+
+    #[test]
+    fn short_client_cert_header_has_no_certificates() {
+        for is_short in [false, true] {
+            let config = json!({"protocol": "http", "short_client_cert_header": is_short});
+            let manager: HttpConnectionManager = last(&for_callers(&configured(&config)));
+            let details = manager.set_current_client_cert_details.unwrap();
+            assert_eq!((details.cert, details.chain, details.uri), (!is_short, !is_short, true));
+        }
     }
 
     #[test]

@@ -26,7 +26,7 @@ const LISTENER_KEY: &str = "envoy_public_listener_json";
 /// The filters for which Envoy's listener is replaced in order to restrict callers.
 const RESTRICTING_FILTERS: [&str; 4] = ["ext_authz", "jwt_authn", "rbac", "ratelimit"];
 
-/// An [`InboundPlan`] with a further field, which older readers skip.
+/// An [`InboundPlan`] with further fields, which older readers skip.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GuardedPlan {
@@ -36,12 +36,22 @@ pub struct GuardedPlan {
     /// None from an older agent.
     #[serde(default)]
     pub guards: Guards,
+    /// See [`has_short_client_cert`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[doc(hidden)]
+    pub has_short_client_cert: bool,
+}
+
+/// Whether `x-forwarded-client-cert` omits `Cert` and `Chain` at this proxy, a merged registration.
+#[doc(hidden)]
+pub fn has_short_client_cert(proxy: &NodeService) -> bool {
+    Settings::of(&proxy.proxy.config).truth("short_client_cert_header")
 }
 
 impl GuardedPlan {
     /// Joins the two.
     pub fn new(plan: InboundPlan, guards: Guards) -> Self {
-        Self { plan, guards }
+        Self { plan, guards, has_short_client_cert: false }
     }
 }
 

@@ -18,7 +18,7 @@ use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
 use lictor_peering::mesh::{PeerTarget, PeerTargets};
-use lictor_proxy_config::guards::{GuardedPlan, Guards, Traffic};
+use lictor_proxy_config::guards::{GuardedPlan, Guards, Traffic, has_short_client_cert};
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::discovery_chain::ChainAnswer;
@@ -96,7 +96,9 @@ impl PlanWatcher {
             match state.intentions(&proxy, &Subscription::Intentions) {
                 Ok(Some(intentions)) => {
                     let plan = InboundPlan::of(&proxy, &mesh_http, intentions, self.default_allow);
-                    publish(GuardedPlan::new(plan, Guards::of(&proxy)));
+                    let mut plan = GuardedPlan::new(plan, Guards::of(&proxy));
+                    plan.has_short_client_cert = has_short_client_cert(&proxy);
+                    publish(plan);
                 }
                 Ok(None) => {}
                 Err(_) => tracing::error!(%service, "intentions are filtered by ACLs; keeping the previous ones"),

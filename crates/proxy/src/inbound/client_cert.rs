@@ -61,6 +61,21 @@ fn describe(chain: &[CertificateDer<'_>], mesh: Option<(&SpiffeId, &SpiffeId)>) 
     HeaderValue::try_from(element).ok()
 }
 
+/// `element` without `Cert` and `Chain`, which are nearly all of its bytes.
+pub(super) fn shortened(element: &HeaderValue) -> Option<HeaderValue> {
+    let mut fields = str::from_utf8(element.as_bytes()).ok()?.to_owned();
+
+    // Each first occurrence is the real one: both precede the subject, and a subject has no quotes.
+    for opening in [";Cert=\"", ";Chain=\""] {
+        let Some(start) = fields.find(opening) else { continue };
+        let value = start + opening.len();
+        let closing_quote = value + fields[value..].find('"')?;
+        fields.replace_range(start..=closing_quote, "");
+    }
+
+    HeaderValue::try_from(fields).ok()
+}
+
 /// The `URI` of the header's first element. The quoted fields before it, such as the subject, are the caller's choice.
 pub(super) fn first_uri(header: &HeaderValue) -> Option<&str> {
     let unquoted = str::from_utf8(header.as_bytes()).ok()?.split('"').step_by(2);

@@ -1,7 +1,7 @@
 //! Inbound requests: normalize, authorize, and send to the application.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use hyper::header::{CONNECTION, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
@@ -37,6 +37,8 @@ pub(crate) struct Authorizer {
     edge: Arc<EdgeMetrics>,
     /// The caller's element of `x-forwarded-client-cert`.
     certificate: Option<HeaderValue>,
+    /// Its short form, once the rules have needed it.
+    short_certificate: OnceLock<Option<HeaderValue>>,
 }
 
 /// What happens to a request.
@@ -66,12 +68,24 @@ impl Authorizer {
         edge: Arc<EdgeMetrics>,
         (own, caller, chain): (&SpiffeId, &SpiffeId, &[CertificateDer<'_>]),
     ) -> Self {
-        Self { application, intentions, drain, edge, certificate: client_cert::element(own, caller, chain) }
+        let certificate = client_cert::element(own, caller, chain);
+
+        Self { application, intentions, drain, edge, certificate, short_certificate: OnceLock::new() }
+    }
+
+    /// The element of this connection's caller, in the form that `rules` select.
+    fn own_element(&self, rules: &Rules) -> Option<&HeaderValue> {
+        let complete = self.certificate.as_ref()?;
+        if !rules.has_short_client_cert {
+            return Some(complete);
+        }
+
+        self.short_certificate.get_or_init(|| client_cert::shortened(complete)).as_ref()
     }
 
     /// Records who calls, and passes that on to the application.
     fn identify(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<(), Failure> {
-        let mut element = self.certificate.as_ref();
+        let mut element = self.own_element(rules);
         let of_gateway;
 
         if let Some(peer) = &self.intentions.peer {
@@ -79,7 +93,10 @@ impl Authorizer {
                 Some(caller @ SpiffeId::Service { .. }) => Some(caller.clone()),
                 // Our mesh gateway, which has verified the caller and replaced the header.
                 _ => {
-                    of_gateway = head.headers.remove(message::CLIENT_CERT);
+                    of_gateway = match head.headers.remove(message::CLIENT_CERT) {
+                        Some(complete) if rules.has_short_client_cert => client_cert::shortened(&complete),
+                        complete => complete,
+                    };
                     element = of_gateway.as_ref();
                     element.and_then(|element| rules.trust.as_ref()?.service(client_cert::first_uri(element)?))
                 }

@@ -45,6 +45,8 @@ pub(crate) struct Rules {
     /// Whether any intention has permissions or there is a guard, so that only HTTP is accepted on the main port.
     pub(crate) needs_http: bool,
     pub(crate) guarding: Guarding,
+    /// Whether `x-forwarded-client-cert` omits the certificates.
+    pub(crate) has_short_client_cert: bool,
     pub(crate) exposed: Vec<ExposedPath>,
     pub(crate) metrics_address: String,
     pub(crate) access_log: Option<Arc<AccessLog>>,
@@ -132,6 +134,7 @@ impl Rules {
             namespaces,
             default,
             guarding: Guarding::None,
+            has_short_client_cert: false,
             providers: None,
             peers: None,
             trust: None,
@@ -402,21 +405,21 @@ impl IntentionsPublisher {
 
     /// Publishes the inbound plans of `service` until cancelled.
     pub(crate) async fn follow(self, source: Arc<dyn PlanSource>, service: ServiceName, compile: Option<CompileGuard>) {
-        let latest = Mutex::new((None::<(InboundPlan, Guarding)>, None::<Callers>));
+        let latest = Mutex::new((None::<(GuardedPlan, Guarding)>, None::<Callers>));
         let publish = || {
             if let (Some((plan, guarding)), callers) = &*latest.lock() {
                 self.publish(Rules::with_peers(plan, guarding, callers.as_ref()));
             }
         };
         let mut compiled = (Guards::default(), Guarding::None);
-        let mut set_plan = |GuardedPlan { plan, guards, .. }| {
+        let mut set_plan = |guarded: GuardedPlan| {
             // Unchanged guards retain their connections.
-            if compiled.0 != guards {
-                compiled.1 = Guarding::of(service.as_str(), &guards, compile.as_ref());
-                compiled.0 = guards;
+            if compiled.0 != guarded.guards {
+                compiled.1 = Guarding::of(service.as_str(), &guarded.guards, compile.as_ref());
+                compiled.0 = guarded.guards.clone();
             }
-            tracing::debug!(%service, intentions = plan.intentions.len(), "updated inbound configuration");
-            latest.lock().0 = Some((plan, compiled.1.clone()));
+            tracing::debug!(%service, intentions = guarded.plan.intentions.len(), "updated inbound configuration");
+            latest.lock().0 = Some((guarded, compiled.1.clone()));
             publish();
         };
         let set_callers = |callers: Callers| {

@@ -10,6 +10,7 @@ use lictor_identity::SpiffeId;
 use lictor_identity::tls::peering::PeerTrust;
 use lictor_peering::mesh::{Caller, Callers};
 use lictor_proxy_config::InboundPlan;
+use lictor_proxy_config::guards::GuardedPlan;
 use lictor_rpc::extension::{ExtendedAnswer, ExtendedQuery};
 use lictor_types::ServiceName;
 
@@ -25,19 +26,21 @@ pub(crate) struct PeerCall {
 }
 
 impl Rules {
-    pub(super) fn with_peers(plan: &InboundPlan, guarding: &Guarding, callers: Option<&Callers>) -> Self {
-        let local = Self::of(plan.clone()).guarded(guarding);
+    pub(super) fn with_peers(guarded: &GuardedPlan, guarding: &Guarding, callers: Option<&Callers>) -> Self {
+        let plan = &guarded.plan;
+        let has_short_client_cert = guarded.has_short_client_cert;
+        let compile = |plan| Self { has_short_client_cert, ..Self::of(plan).guarded(guarding) };
+
+        let local = compile(plan.clone());
         let of_peer = |(peer, Caller { bundle, intentions }): (&String, &Caller)| {
             let InboundPlan { default_allow, settings, .. } = *plan;
             let service = plan.service.clone();
             let plan =
                 InboundPlan { service, intentions: intentions.clone(), default_allow, settings, ..Default::default() };
             let trust = Some(PeerTrust::new(&bundle.trust_domain, &bundle.roots, bundle.tls12_suites.as_deref()).ok()?);
-            Some((
-                peer.clone(),
-                Arc::new(Self { trust, access_log: local.access_log.clone(), ..Self::of(plan).guarded(guarding) }),
-            ))
+            Some((peer.clone(), Arc::new(Self { trust, access_log: local.access_log.clone(), ..compile(plan) })))
         };
+
         Self { peers: callers.map(|callers| callers.iter().filter_map(of_peer).collect()), ..local }
     }
 
