@@ -11,11 +11,14 @@ pub(crate) mod oidc;
 pub(crate) mod rules;
 mod viewer;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_identity::SealKey;
+use lictor_runtime::{Clock, Rng};
 use lictor_state::Store;
 use lictor_state::access::{Authorized, LeaderTask};
+use lictor_state::published::Published;
 use lictor_types::acl::templates::Template;
 use lictor_types::acl::{
     AclBootstrap, AclDelete, AclKind, AclQuery, AclRow, AclSet, AclWhich, AuthMethod, BindingRule, GLOBAL_MANAGEMENT,
@@ -24,7 +27,13 @@ use lictor_types::acl::{
 use lictor_types::token::{ANONYMOUS_ACCESSOR, HIDDEN_SECRET};
 use lictor_types::{Answer, ApiError, Command, Credential, Index, Query, Report, Timestamp, Token, duration};
 
-use crate::datacenter::ServerDatacenter;
+use crate::audit_log::AuditLog;
+use crate::cluster::Cluster;
+use crate::datacenter::ServerSettings;
+use crate::datacenter::writer::RaftWriter;
+use crate::login::LoginMethods;
+use crate::permissions::Permissions;
+use crate::shared::Shared;
 
 pub(crate) use login::KeySets;
 pub use rules::warnings as acl_rule_warnings;
@@ -53,7 +62,46 @@ fn is_uuid(text: &str) -> bool {
         })
 }
 
-impl ServerDatacenter {
+/// Prepares ACL rows for the log, and issues the tokens of bootstraps and logins.
+pub(crate) struct Acls {
+    cluster: Arc<Cluster>,
+    permissions: Arc<Permissions>,
+    writer: Arc<RaftWriter>,
+    audit_log: Arc<AuditLog>,
+    published: Arc<Published>,
+    seal: Arc<SealKey>,
+    logins: Arc<LoginMethods>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    settings: Arc<ServerSettings>,
+}
+
+impl Acls {
+    pub(crate) fn new(
+        shared: &Shared,
+        cluster: &Arc<Cluster>,
+        permissions: &Arc<Permissions>,
+        writer: &Arc<RaftWriter>,
+        audit_log: &Arc<AuditLog>,
+    ) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            permissions: Arc::clone(permissions),
+            writer: Arc::clone(writer),
+            audit_log: Arc::clone(audit_log),
+            published: Arc::clone(&shared.published),
+            seal: Arc::clone(&shared.seal),
+            logins: Arc::clone(&shared.logins),
+            clock: Arc::clone(&shared.clock),
+            rng: Arc::clone(&shared.rng),
+            settings: Arc::clone(&shared.settings),
+        }
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp::from(self.clock.now())
+    }
+
     /// Validates an ACL write and prepares it for the Raft log.
     pub(crate) fn prepared_acl(&self, mut set: AclSet) -> Result<AclSet, ApiError> {
         let lifetime = set.lifetime_nanos.take().map(Duration::from_nanos);
@@ -126,24 +174,16 @@ impl ServerDatacenter {
                     let secret = secret.map_err(|error| ApiError::failed(error.to_string()))?;
                     token.secret = String::from_utf8_lossy(&secret).into_owned();
                 }
-                AclRow::AuthMethod(method) if !method.sealed_config.is_empty() => self.unseal_method(method)?,
+                AclRow::AuthMethod(method) if !method.sealed_config.is_empty() => unseal_method(&self.seal, method)?,
                 _ => {}
             }
         }
         Ok(())
     }
 
-    pub(crate) fn unseal_method(&self, method: &mut AuthMethod) -> Result<(), ApiError> {
-        let sealed = std::mem::take(&mut method.sealed_config);
-        let text = self.seal.unseal(&sealed, SEAL_CONTEXT_METHOD);
-        let text = text.map_err(|error| ApiError::failed(error.to_string()))?;
-        method.config = serde_json::from_slice(&text).map_err(|error| ApiError::failed(error.to_string()))?;
-        Ok(())
-    }
-
     /// Creates the initial management token. Leader only. A reset file in the data directory allows another bootstrap.
     pub(crate) async fn bootstrap_acl(&self, secret: &Credential) -> Result<Report, ApiError> {
-        self.require_leader()?;
+        self.cluster.require_leader()?;
         if let Some(primary) = &self.settings.primary {
             return Err(ApiError::permission_denied(format!(
                 "ACL bootstrap must run in the primary datacenter {primary:?}, whose tokens are also valid here"
@@ -162,7 +202,7 @@ impl ServerDatacenter {
             file.and_then(|file| lictor_runtime::text::read(file).ok()).and_then(|text| text.trim().parse().ok());
         let accessor_id = token.accessor_id.clone();
         let bootstrap = AclBootstrap { token, reset: reset.map(Index) };
-        self.carry_out(LeaderTask::Login, Command::AclBootstrap(Box::new(bootstrap))).await?;
+        self.writer.carry_out(LeaderTask::Login, Command::AclBootstrap(Box::new(bootstrap))).await?;
         if let Some(file) = file.filter(|_| reset.is_some())
             && let Err(error) = std::fs::remove_file(file)
         {
@@ -173,8 +213,8 @@ impl ServerDatacenter {
 
     /// Deletes the caller's token, which must come from a login. Leader only.
     pub(crate) async fn log_out(&self, credential: &Credential) -> Result<Report, ApiError> {
-        self.require_leader()?;
-        let rules = self.rules(credential)?;
+        self.cluster.require_leader()?;
+        let rules = self.permissions.rules(credential)?;
         let accessor_id = rules.accessor_id().unwrap_or(ANONYMOUS_ACCESSOR);
         let made_by_login = self.published.load().token_of(accessor_id).is_some_and(|it| !it.auth_method.is_empty());
         if !made_by_login {
@@ -182,11 +222,12 @@ impl ServerDatacenter {
                 "token with AccessorID '{accessor_id}' was not created by a login and cannot be logged out"
             )));
         }
-        self.carry_out(
-            LeaderTask::Login,
-            Command::AclDelete(AclDelete { kind: AclKind::Token, id: accessor_id.to_owned() }),
-        )
-        .await?;
+        self.writer
+            .carry_out(
+                LeaderTask::Login,
+                Command::AclDelete(AclDelete { kind: AclKind::Token, id: accessor_id.to_owned() }),
+            )
+            .await?;
         Ok(Report::Done)
     }
 
@@ -204,6 +245,15 @@ impl ServerDatacenter {
             _ => Err(ApiError::failed("the token was deleted before it could be returned")),
         }
     }
+}
+
+/// Unseals an auth method's configuration in place.
+pub(crate) fn unseal_method(seal: &SealKey, method: &mut AuthMethod) -> Result<(), ApiError> {
+    let sealed = std::mem::take(&mut method.sealed_config);
+    let text = seal.unseal(&sealed, SEAL_CONTEXT_METHOD);
+    let text = text.map_err(|error| ApiError::failed(error.to_string()))?;
+    method.config = serde_json::from_slice(&text).map_err(|error| ApiError::failed(error.to_string()))?;
+    Ok(())
 }
 
 /// Seals a token's secret for the state store.

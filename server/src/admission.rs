@@ -14,8 +14,7 @@ use lictor_runtime::metrics::{Counter, Metrics};
 use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, Command};
 use parking_lot::Mutex;
-use watches::WatchLimit;
-pub(crate) use watches::{StreamGuard, WatchPermit, on_behalf_of};
+pub(crate) use watches::{StreamGuard, WatchLimit, WatchPermit, on_behalf_of};
 
 /// The burst size in seconds of the rate, as in Consul.
 const BURST_SECONDS: f64 = 10.0;
@@ -42,9 +41,6 @@ pub(crate) struct Admission {
     mode: Mutex<LimitMode>,
     reads: TokenBucket,
     writes: TokenBucket,
-    /// `limits.namespace.registration_rate`.
-    pub(crate) registrations: crate::namespaces::NamespaceRates,
-    watches: WatchLimit,
     exceeded: Exceeded,
 }
 
@@ -58,14 +54,8 @@ impl Admission {
     pub(crate) fn new(limits: &RequestLimits, metrics: &Metrics) -> Self {
         let exceeded = |limit| metrics.counter("rpc.rate_limit.exceeded", &[("limit_type", limit)]);
         let exceeded = Exceeded { reads: exceeded("global/read"), writes: exceeded("global/write") };
-        let admission = Self {
-            mode: Mutex::default(),
-            reads: TokenBucket::default(),
-            writes: TokenBucket::default(),
-            registrations: crate::namespaces::NamespaceRates::default(),
-            watches: WatchLimit::new(metrics),
-            exceeded,
-        };
+        let admission =
+            Self { mode: Mutex::default(), reads: TokenBucket::default(), writes: TokenBucket::default(), exceeded };
         admission.set(limits);
         admission
     }

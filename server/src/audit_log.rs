@@ -8,27 +8,26 @@ mod file;
 mod position;
 mod writer;
 
+use std::sync::Arc;
+
+use lictor_config::Extensions;
 use lictor_rpc::origin;
+use lictor_runtime::Clock;
 use lictor_state::Author;
 use lictor_types::command::Effect;
 use lictor_types::error::ErrorKind;
-use lictor_types::{ApiError, Credential, Outcome};
-use parking_lot::Mutex;
+use lictor_types::{ApiError, Credential, Outcome, Timestamp};
+use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
 
-use crate::datacenter::ServerDatacenter;
+use crate::history::History;
+use crate::shared::Shared;
+
 pub(crate) use position::FILE as POSITION_FILE;
 pub(crate) use writer::run;
 
 /// Logins between two writes, and as many denials.
 const EVENTS_MAX: usize = 200;
-
-/// The events of the current interval.
-#[derive(Default)]
-pub(crate) struct AuditLog {
-    logins: Mutex<Events>,
-    denials: Mutex<Events>,
-}
 
 #[derive(Default)]
 struct Events {
@@ -36,7 +35,30 @@ struct Events {
     dropped: u64,
 }
 
+/// Collects the logins and denials of the current interval.
+pub(crate) struct AuditLog {
+    logins: Mutex<Events>,
+    denials: Mutex<Events>,
+    history: Arc<History>,
+    clock: Arc<dyn Clock>,
+    extensions: Arc<RwLock<Extensions>>,
+}
+
 impl AuditLog {
+    pub(crate) fn new(shared: &Shared, history: &Arc<History>) -> Self {
+        Self {
+            logins: Mutex::default(),
+            denials: Mutex::default(),
+            history: Arc::clone(history),
+            clock: Arc::clone(&shared.clock),
+            extensions: Arc::clone(&shared.options.extensions),
+        }
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp::from(self.clock.now())
+    }
+
     /// Removes the events, and returns their lines.
     fn take(&self) -> Vec<Value> {
         let mut lines = Vec::new();
@@ -50,11 +72,9 @@ impl AuditLog {
 
         lines
     }
-}
 
-impl ServerDatacenter {
     pub(crate) fn log_login(&self, author: &Author) {
-        self.log_event(&self.audit_log.logins, || json!({ "Type": "login", "Actor": author.actor }));
+        self.log_event(&self.logins, || json!({ "Type": "login", "Actor": author.actor }));
     }
 
     /// Logs `error` if it denies a login. `user` is whom the auth method has verified, if it got that far.
@@ -64,12 +84,12 @@ impl ServerDatacenter {
 
     /// Logs `error` if it denies a request.
     pub(crate) fn log_denial(&self, credential: &Credential, request: &str, error: &ApiError) {
-        self.log_denial_of(|| self.caller(credential), request, error);
+        self.log_denial_of(|| self.history.caller(credential), request, error);
     }
 
     fn log_denial_of(&self, author: impl FnOnce() -> Author, request: &str, error: &ApiError) {
         if error.kind == ErrorKind::Forbidden {
-            self.log_event(&self.audit_log.denials, || {
+            self.log_event(&self.denials, || {
                 let error = format!("{:.512}", error.text);
                 json!({ "Type": "denial", "Request": request, "Error": error, "Actor": author().actor })
             });
@@ -90,7 +110,7 @@ impl ServerDatacenter {
     }
 
     fn log_event(&self, events: &Mutex<Events>, event: impl FnOnce() -> Value) {
-        if self.options.extensions.read().audit_log.is_none() {
+        if self.extensions.read().audit_log.is_none() {
             return;
         }
         let mut events = events.lock();

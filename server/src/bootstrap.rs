@@ -80,7 +80,7 @@ pub async fn find_cluster(
 ) {
     let mut round = 0u32;
     let (mut warnings, mut join_warnings) = (WarningThrottle::default(), WarningThrottle::default());
-    while !datacenter.is_member() {
+    while !datacenter.cluster.is_member() {
         let own = probe.borrow().clone();
         let others = datacenter.members.servers().into_iter().filter(|it| it.id != own.server.id);
         let gossiped: Vec<String> = others.filter_map(|it| server_address(&it)).collect();

@@ -15,8 +15,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ServerDatacenter {
     pub(crate) async fn service_claims(&self, credential: &Credential) -> Result<Vec<ServiceClaim>, ApiError> {
-        self.fresh().await?;
-        self.require(credential, &[Requirement::read(Resource::Operator, "")])?;
+        self.cluster.fresh().await?;
+        self.permissions.require(credential, &[Requirement::read(Resource::Operator, "")])?;
         let claim =
             |(service, namespace): (&str, &str)| ServiceClaim { service: service.into(), namespace: namespace.into() };
         Ok(self.published.load().service_claims().map(claim).collect())
@@ -29,13 +29,13 @@ impl ServerDatacenter {
         service: &str,
         owner: Option<String>,
     ) -> Result<Report, ApiError> {
-        self.require_leader()?;
+        self.cluster.require_leader()?;
         let claims = self.service_claims(credential).await?;
-        self.require(credential, &[Requirement::write(Resource::Operator, "")])?;
+        self.permissions.require(credential, &[Requirement::write(Resource::Operator, "")])?;
         let claim = claims.into_iter().find(|claim| claim.service.eq_ignore_ascii_case(service));
         if let Some(claim) = claim.filter(|claim| owner.is_none_or(|owner| owner == claim.namespace)) {
             self.check_servers_can_release(credential).await?;
-            self.write_as(LeaderTask::Login, Command::ServiceRelease(claim)).await?;
+            self.writer.write_as(LeaderTask::Login, Command::ServiceRelease(claim)).await?;
         }
         Ok(Report::Done)
     }
@@ -75,11 +75,11 @@ mod tests {
         let server = testing::server().await;
         let datacenter = &server.datacenter;
         let operate = async |operation| datacenter.operate_anywhere(&Credential::anonymous(), operation).await.unwrap();
-        datacenter.carry_out(LeaderTask::Login, Command::ServiceClaim(claim("shop"))).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Login, Command::ServiceClaim(claim("shop"))).await.unwrap();
         operate(Operation::ReleaseService("web".into(), Some("blog".into()))).await;
         assert_eq!(operate(Operation::ServiceClaims).await, Report::ServiceClaims(vec![claim("shop")]));
         operate(Operation::ReleaseService("WEB".into(), None)).await;
-        datacenter.carry_out(LeaderTask::Login, Command::ServiceClaim(claim("blog"))).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Login, Command::ServiceClaim(claim("blog"))).await.unwrap();
         assert_eq!(operate(Operation::ServiceClaims).await, Report::ServiceClaims(vec![claim("blog")]));
     }
 

@@ -2,15 +2,15 @@
 //!
 //! All external dependencies are injected, so the simulation runs this same code.
 
+mod assembly;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_agent_core::events::Ring;
 use lictor_agent_core::serf::Pools;
 use lictor_identity::RpcTrust;
 use lictor_identity::seal::SealKey;
 use lictor_rpc::forward::RpcPool;
-use lictor_rpc::request_ids::RequestIds;
 use lictor_rpc::write_batcher::{self, WriteBatcher, WriteQueue};
 use lictor_runtime::transport::{Boxed, SharedTransport};
 use lictor_runtime::{Clock, Rng, Tasks};
@@ -19,29 +19,20 @@ use lictor_state::access::Authorizer;
 use lictor_state::published::Published;
 use lictor_types::rpc::{Operation, Probe, ServerAddress};
 use lictor_types::{Credential, Member, NodeName, Query};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
-use crate::admission::Admission;
-use crate::archive::{self, Archives};
-use crate::csr_rate_limit::SignatureLimit;
-use crate::datacenter::wan_relay::{self, WanRelay};
+use crate::archive;
+use crate::datacenter::wan_relay;
 use crate::datacenter::{ServerDatacenter, ServerSettings};
 use crate::fsm::Fsm;
-use crate::leader::autopilot::HealthTable;
-use crate::leader::coordinates::CoordinateBatch;
-use crate::leader::members::MemberTable;
-use crate::leader::sessions::SessionTimers;
-use crate::leader::state_hash::StateHashTable;
 use crate::leader::{self, Founding};
-use crate::load::Load;
 use crate::login::LoginMethods;
 use crate::metrics::{self, ServerMetrics};
 use crate::monotonic_time::MonotonicTime;
 use crate::options::ServerOptions;
 use crate::raft::{self, Consensus, DataDirectory};
-use crate::replication::Replication;
+use crate::shared::Shared;
 use crate::state_hash::StateHasher;
-use crate::traffic::Traffic;
 use crate::wan::{self, Dial, OtherDatacenters};
 use crate::{bootstrap, rejoin, rpc};
 
@@ -146,57 +137,43 @@ impl Core {
                 initialized: consensus.is_initialized().await,
             });
             let fatal = watch::Sender::new(None);
-            let (archives, restores) = Archives::new(&deps.directory);
+
+            let (restore_jobs, restores) = mpsc::channel(1);
             let (write_batcher, relayed) = WriteBatcher::new();
             let remote_datacenters =
                 OtherDatacenters::new(deps.dial_elsewhere, settings.server.hold, Arc::clone(&deps.rng), &tasks);
-            let datacenter = Arc::new(ServerDatacenter {
-                admission: Admission::new(&settings.server.requests, &server_metrics.metrics),
-                remote_datacenters,
-                wan_relay: WanRelay::new(!options.is_wan_relay_disabled, &server_metrics.metrics),
+            let shared = Shared {
                 consensus,
                 published,
-                authorizer: settings.authorizer,
-                seal: deps.seal,
-                peers: RpcPool::new(Arc::clone(&deps.transport), &tasks),
-                write_batcher,
-                replication: Replication::default(),
-                peerings: Default::default(),
-                members: MemberTable::default(),
-                sidecars: Default::default(),
-                load: Load::new(Arc::clone(&deps.transport)),
-                keepalives: Default::default(),
-                heard: Default::default(),
-                expiries: Default::default(),
-                sessions: SessionTimers::default(),
-                health: HealthTable::default(),
-                hasher,
-                state_hashes: StateHashTable::default(),
-                coordinates: CoordinateBatch::default(),
+                peers: Arc::new(RpcPool::new(Arc::clone(&deps.transport), &tasks)),
                 pools: deps.pools,
-                events: Ring::new(deps.rng.uuid()),
-                traffic: Traffic::new(deps.clock.now().into(), probe.borrow().initialized, options.memory_bytes),
+                remote_datacenters: Arc::new(remote_datacenters),
+                seal: deps.seal,
+                logins: Arc::new(deps.logins),
                 clock: deps.clock,
-                time,
                 rng: deps.rng,
-                request_ids: RequestIds::default(),
-                logins: deps.logins,
-                settings: settings.server,
-                options,
-                signatures: SignatureLimit::default(),
+                settings: Arc::new(settings.server),
+                options: Arc::new(options),
+                server_metrics: Arc::new(server_metrics),
+            };
+            let inputs = assembly::Inputs {
+                authorizer: settings.authorizer,
+                directory: &deps.directory,
+                transport: Arc::clone(&deps.transport),
+                hasher,
+                time,
                 probe: probe_seen,
-                archives,
-                server_metrics,
-                history_support: Default::default(),
-                audit_log: Default::default(),
-                acknowledged: std::sync::atomic::AtomicU64::new(0),
-            });
+                write_batcher,
+                restore_jobs,
+            };
+            let datacenter = Arc::new(assembly::assemble(shared, inputs));
+
             rpc.spawn(rpc::serve(Arc::clone(&datacenter), deps.transport, rpc.clone()));
             metrics::show_gauges(&datacenter);
             datacenter.spawn_tasks(&tasks);
             tasks.spawn(pass_on_to_leader(Arc::clone(&datacenter), relayed));
-            tasks.spawn(archive::restore::run(Arc::clone(&datacenter), restores));
-            tasks.spawn(archive::sweep(Arc::clone(&datacenter)));
+            tasks.spawn(archive::restore::run(Arc::clone(&datacenter.archives), restores));
+            tasks.spawn(archive::sweep(Arc::clone(&datacenter.archives)));
             tasks.spawn(report_broken(datacenter.consensus.fatal(), fatal.clone()));
             tasks.spawn(follow_cluster(Arc::clone(&datacenter), deps.directory.clone(), deps.trust, fatal.clone()));
             let join: Vec<String> = settings.join.into_iter().filter(|it| *it != settings.own.address).collect();
@@ -269,7 +246,9 @@ impl Core {
     /// whether the cluster continues without this server; a sole voter does not leave.
     pub async fn leave(&self, limit: Duration) -> bool {
         let consensus = &self.datacenter.consensus;
-        if !self.datacenter.is_member() || consensus.membership().voters.iter().all(|it| it.id == consensus.id()) {
+        if !self.datacenter.cluster.is_member()
+            || consensus.membership().voters.iter().all(|it| it.id == consensus.id())
+        {
             return false;
         }
         self.hand_on_the_lead(limit / 4).await;
@@ -336,7 +315,7 @@ async fn keep_alive(datacenter: Arc<ServerDatacenter>, member: Member) {
 async fn pass_on_to_leader(datacenter: Arc<ServerDatacenter>, writes: WriteQueue) {
     // Each write has its own credential in it.
     let anonymous = Credential::anonymous();
-    write_batcher::run(writes, |writes, deadline| datacenter.call_leader(&anonymous, writes, deadline)).await;
+    write_batcher::run(writes, |writes, deadline| datacenter.cluster.call_leader(&anonymous, writes, deadline)).await;
 }
 
 /// Spawns the tasks that follow user events, LAN members, WAN servers and the path to the leader.

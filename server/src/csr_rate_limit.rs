@@ -12,25 +12,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use lictor_identity::spiffe::SpiffeId;
+use lictor_identity::SealKey;
+use lictor_identity::spiffe::{SpiffeId, TrustDomain};
 use lictor_rpc::limits::token_bucket::TokenBucket;
+use lictor_runtime::{Clock, Rng};
+use lictor_state::published::Published;
+use lictor_types::ca::SignedIntermediate;
 use lictor_types::error::ErrorKind;
-use lictor_types::{ApiError, LeafCertificate, ServiceName, Timestamp};
+use lictor_types::rpc::SignLeaf;
+use lictor_types::{ApiError, Credential, LeafCertificate, Requirement, Resource, ServiceName, Timestamp};
 
-use crate::datacenter::ServerDatacenter;
-use crate::namespaces::NamespaceRates;
+use crate::cluster::Cluster;
+use crate::datacenter::ServerSettings;
+use crate::leader::ca;
+use crate::namespaces::{NamespaceRates, Namespaces};
 use crate::operations::{request_text, stored_ca};
+use crate::options::ServerOptions;
+use crate::permissions::Permissions;
+use crate::shared::Shared;
 use queue::SigningQueue;
 use signer::SignerCache;
-
-/// The limits on the certificates that one server signs.
-#[derive(Default)]
-pub(crate) struct SignatureLimit {
-    namespaces: NamespaceRates,
-    fixed: FixedRate,
-    queue: SigningQueue,
-    signer: Arc<SignerCache>,
-}
 
 /// Whom a certificate names.
 enum Subject {
@@ -40,9 +41,65 @@ enum Subject {
     MeshGateway(SpiffeId),
 }
 
-impl ServerDatacenter {
+/// Signs certificates with the mesh CA, within this server's limits.
+pub(crate) struct Signer {
+    /// `limits.namespace.signature_rate`.
+    namespace_rates: NamespaceRates,
+    fixed_rate: FixedRate,
+    queue: SigningQueue,
+    ca_cache: Arc<SignerCache>,
+    cluster: Arc<Cluster>,
+    permissions: Arc<Permissions>,
+    namespaces: Arc<Namespaces>,
+    published: Arc<Published>,
+    seal: Arc<SealKey>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    settings: Arc<ServerSettings>,
+    options: Arc<ServerOptions>,
+}
+
+impl Signer {
+    pub(crate) fn new(
+        shared: &Shared,
+        cluster: &Arc<Cluster>,
+        permissions: &Arc<Permissions>,
+        namespaces: &Arc<Namespaces>,
+    ) -> Self {
+        Self {
+            namespace_rates: NamespaceRates::default(),
+            fixed_rate: FixedRate::default(),
+            queue: SigningQueue::default(),
+            ca_cache: Arc::default(),
+            cluster: Arc::clone(cluster),
+            permissions: Arc::clone(permissions),
+            namespaces: Arc::clone(namespaces),
+            published: Arc::clone(&shared.published),
+            seal: Arc::clone(&shared.seal),
+            clock: Arc::clone(&shared.clock),
+            rng: Arc::clone(&shared.rng),
+            settings: Arc::clone(&shared.settings),
+            options: Arc::clone(&shared.options),
+        }
+    }
+
+    /// Serves a request for the leaf certificate of a service, which needs write access to that service.
+    pub(crate) async fn sign_leaf(
+        &self,
+        credential: &Credential,
+        request: &SignLeaf,
+    ) -> Result<LeafCertificate, ApiError> {
+        self.options.require_mesh()?;
+
+        // The token may have been created or revoked on the leader just now.
+        self.cluster.fresh().await?;
+        self.permissions.require(credential, &[Requirement::write(Resource::Service, request.service.as_str())])?;
+
+        self.sign_service_certificate(self.namespaces.by_token(credential), &request.service, &request.csr).await
+    }
+
     /// Signs the leaf certificate of `service`, for an authorized caller in `namespace`.
-    pub(crate) async fn sign_service_certificate(
+    async fn sign_service_certificate(
         &self,
         namespace: Option<Arc<str>>,
         service: &ServiceName,
@@ -52,7 +109,7 @@ impl ServerDatacenter {
         let (lifetime, per_second) = self.leaf_settings();
         // The namespace's rate first, so that a namespace over its own uses none of the shared one.
         self.admit_signature(namespace.as_ref())?;
-        self.signatures.fixed.take(per_second)?;
+        self.fixed_rate.take(per_second)?;
         let hosts = self.published.look(|store| {
             store.ingress_gateway(service.as_str()).map(|entry| ingress_hosts::of(entry, &self.settings.datacenter))
         });
@@ -96,9 +153,9 @@ impl ServerDatacenter {
 
     fn admit_signature(&self, namespace: Option<&Arc<str>>) -> Result<(), ApiError> {
         let Some(namespace) = namespace else { return Ok(()) };
-        let per_second = self.namespace_limits().signature_rate;
-        self.signatures.namespaces.take(namespace, per_second, TokenBucket::take).map_err(|_| {
-            self.count_exceeded("namespace/signatures");
+        let per_second = self.namespaces.limits().signature_rate;
+        self.namespace_rates.take(namespace, per_second, TokenBucket::take).map_err(|_| {
+            self.namespaces.count_exceeded("namespace/signatures");
             let text = format!(
                 "Rate limit reached, try again later: the pods of namespace {namespace:?} have reached their limit of \
                  {per_second} certificates a second (limits.namespace.signature_rate)"
@@ -118,7 +175,7 @@ impl ServerDatacenter {
         let at_once = self.published.look(|store| store.authority()?.settings.as_ref()?.signatures_at_once);
         let (published, seal) = (Arc::clone(&self.published), Arc::clone(&self.seal));
         let (clock, rng) = (Arc::clone(&self.clock), Arc::clone(&self.rng));
-        let signer = Arc::clone(&self.signatures.signer);
+        let signer = Arc::clone(&self.ca_cache);
 
         let sign = move || {
             // Read only now, because the CA may have been rotated while the request was queued.
@@ -138,8 +195,43 @@ impl ServerDatacenter {
                 roots_index: record.root.modify_index,
             })
         };
-        let signed = self.signatures.queue.run(namespace, at_once, sign).await;
-        signed.inspect_err(|_| self.count_exceeded("namespace/signatures"))?
+        let signed = self.queue.run(namespace, at_once, sign).await;
+        signed.inspect_err(|_| self.namespaces.count_exceeded("namespace/signatures"))?
+    }
+
+    /// Signs the intermediate CA of a secondary datacenter. That lets it impersonate every service in the mesh, which
+    /// the required `acl:write` already allows.
+    pub(crate) async fn sign_intermediate(
+        &self,
+        credential: &Credential,
+        datacenter: &str,
+        csr: &[u8],
+    ) -> Result<SignedIntermediate, ApiError> {
+        if let Some(primary) = &self.settings.primary {
+            return Err(ApiError::failed(format!(
+                "only the primary datacenter signs intermediates: send the request to {primary:?}"
+            )));
+        }
+        self.cluster.fresh().await?;
+        self.permissions.require(credential, &[Requirement::write(Resource::Acl, "")])?;
+        let store = self.published.load();
+        let record = stored_ca(&store)?;
+        let shape = ca::shape(&record.settings.clone().unwrap_or_default());
+        let authority = ca::opened(record, &self.seal)?;
+        authority.check_room_for_secondaries().map_err(|error| ApiError::failed(error.to_string()))?;
+        let chain_pem = authority
+            .sign_intermediate(shape, request_text(csr)?, datacenter, self.clock.now(), &*self.rng)
+            .map_err(|error| ApiError::bad_request(error.to_string()))?;
+        tracing::info!(datacenter, "signed an intermediate CA for a secondary datacenter");
+        Ok(SignedIntermediate { chain_pem, roots: record.roots() })
+    }
+
+    /// The mesh's trust domain, once the first leader has made it.
+    pub(crate) fn trust_domain(&self) -> Result<TrustDomain, ApiError> {
+        self.published.look(|store| {
+            let domain = &stored_ca(store)?.trust_domain;
+            domain.parse().map_err(|error| ApiError::failed(format!("stored trust domain: {error}")))
+        })
     }
 }
 

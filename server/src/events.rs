@@ -18,13 +18,13 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 impl ServerDatacenter {
     /// Fires an event on the leader, or on any server if there is no leader and gossip is enabled.
     pub(crate) async fn fire_event(&self, credential: &Credential, event: UserEvent) -> Result<Report, ApiError> {
-        if self.is_led() {
-            self.require_leader()?;
+        if self.cluster.is_led() {
+            self.cluster.require_leader()?;
         }
-        self.require(credential, &[Requirement::write(Resource::Event, event.name.as_str())])?;
+        self.permissions.require(credential, &[Requirement::write(Resource::Event, event.name.as_str())])?;
         check(&event)?;
         if !self.pools.tell(&event).await {
-            self.require_leader()?;
+            self.cluster.require_leader()?;
         }
         self.events.fire(event);
         Ok(Report::Done)
@@ -53,7 +53,7 @@ pub(crate) async fn follow_leader(datacenter: Arc<ServerDatacenter>) {
                     return;
                 }
             }
-            result = datacenter.call_leader(&credential, body, deadline) => match result {
+            result = datacenter.cluster.call_leader(&credential, body, deadline) => match result {
                 Ok(Response::Report(Report::Events(batch))) => {
                     for event in cursor.take(batch) {
                         datacenter.events.push(event);

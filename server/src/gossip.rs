@@ -59,14 +59,14 @@ fn handle_event(datacenter: &ServerDatacenter, event: &Event) {
 impl ServerDatacenter {
     /// Returns the gossip keys. The RPC handler has already checked the caller's certificate.
     pub(crate) async fn gossip_keys(&self) -> Result<Report, ApiError> {
-        self.require_leader()?;
+        self.cluster.require_leader()?;
         let keys = self.pools.keys_in_force().await;
         Ok(Report::GossipKeys(keys.into_iter().map(Credential::new).collect()))
     }
 
     /// Returns the keys that a rotation left in one pool. The RPC handler has already checked that a server asks.
     pub(crate) fn rotated_gossip_keys(&self, wan: bool) -> Result<Report, ApiError> {
-        self.require_leader()?;
+        self.cluster.require_leader()?;
         let keys = self.pools.rotated_keys(if wan { PoolKind::Wan } else { PoolKind::Lan });
         let keys = keys.map_err(|error| ApiError::failed(error.to_string()))?;
         Ok(Report::GossipKeys(keys.iter().map(|key| Credential::new(key.expose())).collect()))
@@ -78,7 +78,7 @@ impl ServerDatacenter {
             KeyringOperation::List => Requirement::read(Resource::Keyring, ""),
             _ => Requirement::write(Resource::Keyring, ""),
         };
-        self.require(credential, &[need])?;
+        self.permissions.require(credential, &[need])?;
         let mut responses = Vec::new();
         // The WAN pool comes first, as in Consul's response.
         for (wan, pool) in [(true, self.pools.wan().filter(|_| !request.local_only)), (false, self.pools.lan())] {

@@ -6,8 +6,11 @@
 //!  leader tasks ──────────────────┘        └───────────── read ── barrier ─> Published snapshot + watches
 //! ```
 //!
+//! `ServerDatacenter` routes each request. A feature, such as peering or the history, is a struct of its own that holds
+//! its state and the few parts that it uses; `core/assembly.rs` builds them all.
+//!
 //! Invariants
-//! - Only [`datacenter`] proposes to Raft, and only authorized commands.
+//! - Only `RaftWriter` in [`datacenter`] proposes to Raft, and only authorized commands.
 //! - Nothing outside `raft` names the consensus library.
 //! - Raft connections require a server certificate. A mesh certificate never qualifies.
 
@@ -19,11 +22,13 @@ pub mod boot;
 pub mod bootstrap;
 mod cert_expiry;
 mod claims;
+mod cluster;
 mod compat;
 pub mod core;
 mod csr_rate_limit;
 pub mod datacenter;
 mod events;
+mod features;
 pub mod fsm;
 mod gossip;
 mod history;
@@ -37,6 +42,7 @@ mod namespaces;
 mod operations;
 mod options;
 mod peering;
+mod permissions;
 mod prepared_query;
 mod quarantine;
 pub mod raft;
@@ -47,6 +53,7 @@ pub mod recovery_log;
 mod rejoin;
 mod replication;
 pub mod rpc;
+mod shared;
 pub mod state_hash;
 #[cfg(test)]
 mod testing;

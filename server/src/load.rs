@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use lictor_runtime::transport::SharedTransport;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::datacenter::ServerDatacenter;
@@ -19,8 +18,6 @@ const BUSY_FOR: Duration = Duration::from_secs(2);
 /// The lateness of the request workers' timers, and the backlog of the server port.
 pub(crate) struct Load {
     transport: SharedTransport,
-    /// Contact with the leader has no event, so one task polls it for all held requests.
-    pub(crate) is_led: watch::Sender<bool>,
     ticks: Mutex<Ticks>,
 }
 
@@ -38,7 +35,7 @@ impl Ticks {
 
 impl Load {
     pub(crate) fn new(transport: SharedTransport) -> Self {
-        Self { transport, is_led: watch::Sender::new(false), ticks: Mutex::default() }
+        Self { transport, ticks: Mutex::default() }
     }
 
     pub(crate) fn is_busy(&self) -> bool {
@@ -64,8 +61,7 @@ impl Load {
 pub(crate) async fn monitor(datacenter: Arc<ServerDatacenter>) {
     loop {
         datacenter.load.tick();
-        let is_led = datacenter.is_led();
-        datacenter.load.is_led.send_if_modified(|was_led| std::mem::replace(was_led, is_led) != is_led);
+        datacenter.cluster.poll_leader();
         sleep(TICK).await;
     }
 }

@@ -139,7 +139,7 @@ pub(crate) fn show_gauges(datacenter: &Arc<ServerDatacenter>) {
         }
     });
     let weak = Arc::downgrade(datacenter);
-    let of_peers = move || weak.upgrade().map(|it| crate::peering::metrics::gauges(&it)).unwrap_or_default();
+    let of_peers = move || weak.upgrade().map(|it| crate::peering::metrics::gauges(&it.peerings)).unwrap_or_default();
     datacenter.server_metrics.metrics.collect_labeled(of_peers);
 }
 
@@ -169,7 +169,7 @@ fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {
     gauges.extend(ca_expiries(datacenter));
     let is_waiting = store.issuer().is_some_and(|it| it.request.is_some() || !it.error.is_empty());
     gauges.push(("mesh.issuer.waiting", f64::from(u8::from(is_waiting))));
-    gauges.extend(datacenter.watch_gauges());
+    gauges.extend(datacenter.watches.gauges());
     let (sidecars, share) = datacenter.sidecars.connected_and_share();
     let limit = crate::rpc::AGENTS_MAX as f64;
     gauges.extend([("rpc.sidecars", sidecars as f64), ("rpc.sidecars.share", share), ("rpc.sidecars.limit", limit)]);

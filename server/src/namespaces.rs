@@ -11,23 +11,48 @@ mod tests;
 
 use std::sync::Arc;
 
-use lictor_config::NamespaceLimits;
+use lictor_config::{Extensions, NamespaceLimits};
+use lictor_identity::SealKey;
 use lictor_rpc::limits::token_bucket::TokenBucket;
 use lictor_state::Store;
+use lictor_state::published::Published;
 use lictor_types::error::ErrorKind;
 use lictor_types::transaction::{RowVerb, TransactionOperation};
 use lictor_types::{ApiError, Command, Credential, NodeName, Token, Transaction};
+use parking_lot::RwLock;
 
-use crate::datacenter::ServerDatacenter;
+use crate::metrics::ServerMetrics;
+use crate::shared::Shared;
+
 pub(crate) use rates::NamespaceRates;
 
 /// The operations with which a pod of two services registers.
 const POD_OPERATIONS_MAX: usize = 16;
 
-impl ServerDatacenter {
+/// Finds a caller's namespace, and limits its registrations.
+pub(crate) struct Namespaces {
+    /// `limits.namespace.registration_rate`.
+    registrations: NamespaceRates,
+    published: Arc<Published>,
+    seal: Arc<SealKey>,
+    server_metrics: Arc<ServerMetrics>,
+    extensions: Arc<RwLock<Extensions>>,
+}
+
+impl Namespaces {
+    pub(crate) fn new(shared: &Shared) -> Self {
+        Self {
+            registrations: NamespaceRates::default(),
+            published: Arc::clone(&shared.published),
+            seal: Arc::clone(&shared.seal),
+            server_metrics: Arc::clone(&shared.server_metrics),
+            extensions: Arc::clone(&shared.options.extensions),
+        }
+    }
+
     /// The namespace of the pod whose login created this token; `None` for any other caller. Costs one HMAC and two
     /// lookups, and must not be called inside `Published::look`.
-    pub(crate) fn namespace_of(&self, credential: &Credential) -> Option<Arc<str>> {
+    pub(crate) fn by_token(&self, credential: &Credential) -> Option<Arc<str>> {
         if credential.is_anonymous() {
             return None;
         }
@@ -36,13 +61,13 @@ impl ServerDatacenter {
     }
 
     /// The namespace of the pod that has logged in as this node.
-    pub(crate) fn namespace_of_node(&self, node: &str) -> Option<Arc<str>> {
+    pub(crate) fn by_node(&self, node: &str) -> Option<Arc<str>> {
         let node = node.parse().ok()?;
         self.published.look(|store| namespace_of_token(store, store.login_token(&node)?).map(Arc::from))
     }
 
-    pub(crate) fn namespace_limits(&self) -> NamespaceLimits {
-        self.options.extensions.read().namespace_limits
+    pub(crate) fn limits(&self) -> NamespaceLimits {
+        self.extensions.read().namespace_limits
     }
 
     /// Admits a pod's write to the catalog. Removals may overdraw the rate: while they are refused, callers dial
@@ -52,7 +77,7 @@ impl ServerDatacenter {
     /// 429: the namespace is over its rate. 413: the pod's node is full, which no retry changes.
     pub(crate) fn admit_registration(&self, credential: &Credential, command: &Command) -> Result<(), ApiError> {
         let Some(only_removes) = only_removes(command).filter(|_| !credential.is_anonymous()) else { return Ok(()) };
-        let (lookup, limits) = (self.seal.token_lookup(&credential.secret), self.namespace_limits());
+        let (lookup, limits) = (self.seal.token_lookup(&credential.secret), self.limits());
         let pod = self.published.look(|store| {
             let token = store.token(&lookup)?;
             let namespace: Arc<str> = namespace_of_token(store, token)?.into();
@@ -62,7 +87,7 @@ impl ServerDatacenter {
         let Some((size, node, namespace)) = pod else { return Ok(()) };
         let (per_second, size_max) = (limits.registration_rate, limits.max_registrations_per_pod as usize);
         let take = if only_removes { TokenBucket::take_on_credit } else { TokenBucket::take };
-        let error = if self.admission.registrations.take(&namespace, per_second, take).is_err() {
+        let error = if self.registrations.take(&namespace, per_second, take).is_err() {
             let text = format!(
                 "rate limit exceeded, try again later: the pods of namespace {namespace:?} have reached their limit of \
                  {per_second} catalog writes a second (limits.namespace.registration_rate)"

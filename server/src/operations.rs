@@ -2,24 +2,19 @@
 
 use std::time::Duration;
 
-use lictor_identity::spiffe::TrustDomain;
 use lictor_state::Store;
 use lictor_state::access::{LeaderTask, Rules};
-use lictor_types::ca::{CaRecord, SignedIntermediate};
+use lictor_types::ca::CaRecord;
 use lictor_types::error::ErrorKind;
-use lictor_types::rpc::{
-    CreateJoinToken, ForceLeave, LogMetrics, Operation, Probe, RaftServer, Report, ServerAddress, SignLeaf, Status,
-};
+use lictor_types::rpc::{CreateJoinToken, ForceLeave, LogMetrics, Operation, Probe, RaftServer, Report, Status};
 use lictor_types::token::{ANY_SERVICE, JoinToken};
-use lictor_types::{
-    ApiError, Command, Consistency, Credential, LeafCertificate, Member, Requirement, Resource, Timestamp, duration,
-    encoding,
-};
+use lictor_types::{ApiError, Command, Credential, Member, Requirement, Resource, Timestamp, duration, encoding};
 use tokio::time::timeout;
 
-use crate::datacenter::{LEADER_SILENT_AFTER, ServerDatacenter, refuse_read};
+use crate::cluster::{LEADER_SILENT_AFTER, refuse_read};
+use crate::datacenter::ServerDatacenter;
 use crate::history::acting_for;
-use crate::leader::{autopilot, ca};
+use crate::leader::autopilot;
 use crate::raft::Role;
 use crate::raft_address;
 
@@ -35,19 +30,19 @@ impl ServerDatacenter {
     /// Runs `operation` on this server. On a follower, leader-only operations fail with a retryable error.
     #[expect(clippy::too_many_lines, reason = "one arm per operation")]
     pub(crate) async fn operate_here(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
-        self.wait_for_setup_before(&operation).await;
+        self.cluster.wait_for_setup_before(&operation).await;
         match operation {
             Operation::Keepalive(member) => self.keepalive(credential, member),
             Operation::Leave(node) => {
-                self.require_leader()?;
+                self.cluster.require_leader()?;
                 self.members.learn_one(&self.published.load(), &node);
                 self.members.left(&node);
                 Ok(Report::Done)
             }
             Operation::Members => self.list_members(credential),
             Operation::Status => Ok(Report::Status(self.status())),
-            Operation::Datacenters => Ok(self.list_datacenters().await),
-            Operation::SignLeaf(request) => self.sign_leaf(credential, &request).await.map(Report::Leaf),
+            Operation::Datacenters => Ok(self.remote_datacenters.list(&self.pools, &self.settings.datacenter).await),
+            Operation::SignLeaf(request) => self.signer.sign_leaf(credential, &request).await.map(Report::Leaf),
             Operation::SignAgent(_) => Err(ApiError::bad_request(
                 "an agent's certificate is renewed only over the connection of its present certificate",
             )),
@@ -55,49 +50,49 @@ impl ServerDatacenter {
                 Err(ApiError::bad_request("an intermediate is signed only for a server of another datacenter"))
             }
             Operation::Login(request) => {
-                self.require_leader()?;
+                self.cluster.require_leader()?;
                 crate::login::grant(self, &request).await.map(|grant| Report::Granted(Box::new(grant)))
             }
             Operation::RenewLogin(node) => {
-                self.require_leader()?;
+                self.cluster.require_leader()?;
                 crate::login::renew(self, credential, node).await?;
                 Ok(Report::Done)
             }
             Operation::CreateJoinToken(request) => {
-                acting_for(self.caller(credential), self.create_join_token(credential, &request)).await
+                acting_for(self.history.caller(credential), self.create_join_token(credential, &request)).await
             }
             Operation::JoinTokens => self.join_tokens(credential).await.map(Report::JoinTokens),
             Operation::DeleteJoinToken(id) => {
-                acting_for(self.caller(credential), self.delete_join_token(credential, &id)).await
+                acting_for(self.history.caller(credential), self.delete_join_token(credential, &id)).await
             }
             Operation::ServiceClaims => self.service_claims(credential).await.map(Report::ServiceClaims),
             Operation::ReleaseService(service, owner) => self.release_service(credential, &service, owner).await,
-            Operation::JoinServer(server) => self.join_server(&server).await,
+            Operation::JoinServer(server) => self.raft_operations.join_server(&server).await,
             Operation::Probe => Ok(Report::Probe(self.current_probe())),
-            Operation::RemoveServer(id) => self.remove_server(credential, &id).await,
+            Operation::RemoveServer(id) => self.raft_operations.remove_server(credential, &id).await,
             Operation::RenewSession(id) => {
-                self.require_leader()?;
+                self.cluster.require_leader()?;
                 self.renew_session(credential, &id).await
             }
             Operation::ReadIndex => {
                 self.consensus.read_barrier().await.map_err(refuse_read)?;
                 Ok(Report::ReadIndex(self.consensus.applied()))
             }
-            Operation::TransferLeader => self.transfer_leader(credential, None).await,
-            Operation::TransferLeaderTo(id) => self.transfer_leader(credential, Some(&id)).await,
-            Operation::RemoveServerAt(address) => self.remove_server_at(credential, &address).await,
-            Operation::LeaveRaft(id) => self.leave_raft(&id).await,
-            Operation::Standing(id) => self.peer_status(&id),
+            Operation::TransferLeader => self.raft_operations.transfer_leader(credential, None).await,
+            Operation::TransferLeaderTo(id) => self.raft_operations.transfer_leader(credential, Some(&id)).await,
+            Operation::RemoveServerAt(address) => self.raft_operations.remove_server_at(credential, &address).await,
+            Operation::LeaveRaft(id) => self.raft_operations.leave_raft(&id).await,
+            Operation::Standing(id) => self.raft_operations.peer_status(&id),
             Operation::AutopilotState => self.autopilot_state(credential),
             Operation::RaftPeers => {
-                self.require_leader()?;
+                self.cluster.require_leader()?;
                 self.raft_peers(credential)
             }
             Operation::RaftPeersHere => self.raft_peers(credential),
             Operation::UpdateCoordinate(update) => {
-                self.require_leader()?;
+                self.cluster.require_leader()?;
                 update.coord.check()?;
-                self.require(credential, &[Requirement::write(Resource::Node, update.node.as_str())])?;
+                self.permissions.require(credential, &[Requirement::write(Resource::Node, update.node.as_str())])?;
                 self.coordinates.add(update)?;
                 Ok(Report::Done)
             }
@@ -108,11 +103,13 @@ impl ServerDatacenter {
             Operation::GossipKeys(_) => self.gossip_keys().await,
             Operation::RotatedGossipKeys { wan } => self.rotated_gossip_keys(wan),
             Operation::Keyring(arguments) => self.keyring(credential, &arguments).await,
-            Operation::AclBootstrap(secret) => acting_for(self.caller(credential), self.bootstrap_acl(&secret)).await,
-            Operation::AclLogin(login) => self.log_in(&login).await,
-            Operation::AclLogout => acting_for(self.caller(credential), self.log_out(credential)).await,
+            Operation::AclBootstrap(secret) => {
+                acting_for(self.history.caller(credential), self.acls.bootstrap_acl(&secret)).await
+            }
+            Operation::AclLogin(login) => self.acls.log_in(&login).await,
+            Operation::AclLogout => acting_for(self.history.caller(credential), self.acls.log_out(credential)).await,
             Operation::Replication => {
-                self.require_leader()?;
+                self.cluster.require_leader()?;
                 Ok(Report::Replication(self.replication_status()))
             }
             // A leader of release 0.1.0 would take this release's hash for a divergence.
@@ -126,10 +123,10 @@ impl ServerDatacenter {
             | Operation::SnapshotRead(_)
             | Operation::RestoreOpen(_)
             | Operation::RestoreWrite(_)
-            | Operation::RestoreFinish(_) => self.archive_operation(credential, operation).await,
+            | Operation::RestoreFinish(_) => self.archives.operate(credential, operation).await,
             Operation::Usage => {
-                self.fresh().await?;
-                self.require(credential, &[Requirement::read(Resource::Operator, "")])?;
+                self.cluster.fresh().await?;
+                self.permissions.require(credential, &[Requirement::read(Resource::Operator, "")])?;
                 Ok(Report::Usage(self.published.load().usage()))
             }
         }
@@ -138,63 +135,50 @@ impl ServerDatacenter {
     /// Resolves `credential` for agent-local endpoints. Operators need those to repair a leaderless cluster, so this
     /// falls back to the local state, like a stale read.
     async fn rules_at_agents(&self, credential: &Credential) -> Result<Rules, ApiError> {
-        match timeout(LEADER_SILENT_AFTER, self.fresh()).await {
+        match timeout(LEADER_SILENT_AFTER, self.cluster.fresh()).await {
             Ok(waited) => waited?,
             Err(_) => {
                 // A token that is unknown here may be known to the unreachable servers.
-                if self.is_member()
-                    && !self.is_led()
-                    && let Ok(rules) = self.resolve(credential)
+                if self.cluster.is_member()
+                    && !self.cluster.is_led()
+                    && let Ok(rules) = self.permissions.resolve(credential)
                 {
                     return Ok(rules);
                 }
-                self.fresh().await?;
+                self.cluster.fresh().await?;
             }
         }
-        self.resolve(credential)
+        self.permissions.resolve(credential)
     }
 
-    pub(crate) async fn fresh(&self) -> Result<(), ApiError> {
-        self.barrier(Consistency::Default).await
+    fn autopilot_state(&self, credential: &Credential) -> Result<Report, ApiError> {
+        self.cluster.require_leader()?;
+        self.permissions.require(credential, &[Requirement::read(Resource::Operator, "")])?;
+        Ok(Report::Autopilot(Box::new(autopilot::state(self))))
     }
 
-    pub(crate) fn require(&self, credential: &Credential, requirements: &[Requirement]) -> Result<(), ApiError> {
-        let rules = self.rules(credential)?;
-        requirements.iter().try_for_each(|one| rules.require(one))
+    fn raft_peers(&self, credential: &Credential) -> Result<Report, ApiError> {
+        self.permissions.require(credential, &[Requirement::read(Resource::Operator, "")])?;
+        Ok(Report::RaftPeers(autopilot::peers(self)))
     }
 
     /// This server's response to a bootstrap probe.
     fn current_probe(&self) -> Probe {
         let mut probe = self.probe.borrow().clone();
-        probe.initialized |= self.is_member();
+        probe.initialized |= self.cluster.is_member();
         probe.cluster_id = self.published.load().cluster().map(|it| it.cluster_id.clone());
         probe
     }
 
-    pub(crate) fn require_leader(&self) -> Result<(), ApiError> {
-        if self.consensus.is_leader() { Ok(()) } else { Err(ApiError::no_leader()) }
-    }
-
-    /// Like [`Self::require_leader`], and a quorum must have responded recently.
-    pub(crate) fn require_quorum(&self) -> Result<(), ApiError> {
-        if self.is_led() { self.require_leader() } else { Err(ApiError::no_leader()) }
-    }
-
-    /// Whether this server is in raft, as voter or learner.
-    pub(crate) fn is_member(&self) -> bool {
-        let members = self.consensus.membership();
-        members.voters.iter().chain(&members.learners).any(|it| it.id == self.consensus.id())
-    }
-
     fn keepalive(&self, credential: &Credential, member: Member) -> Result<Report, ApiError> {
         // Otherwise agents would stay with a deposed leader, while the new one counts their silence.
-        self.require_quorum()?;
+        self.cluster.require_quorum()?;
         if !member.is_server() {
             check_size(&member)?;
             self.may_have_id(credential, &member)?;
         }
         self.members.record_keepalive(member)?;
-        Ok(Report::Servers(self.servers(), u32::try_from(self.members.count()).ok()))
+        Ok(Report::Servers(self.cluster.servers(), u32::try_from(self.members.count()).ok()))
     }
 
     /// Checks a member's node id. Using another node's id replaces that node in the catalog and deletes its services
@@ -209,19 +193,15 @@ impl ServerDatacenter {
             ))),
             None => Ok(store.other_with_id(&member.name, &member.id).map(|other| other.name.clone())),
         })?;
-        replaced.map_or(Ok(()), |other| self.require(credential, &[Requirement::write(Resource::Node, other.as_str())]))
-    }
-
-    /// The servers in raft, as clients dial them.
-    pub(crate) fn servers(&self) -> Vec<ServerAddress> {
-        let members = self.consensus.membership();
-        members.voters.iter().chain(&members.learners).filter_map(raft_address::address).collect()
+        replaced.map_or(Ok(()), |other| {
+            self.permissions.require(credential, &[Requirement::write(Resource::Node, other.as_str())])
+        })
     }
 
     /// Removes a failed member from the member table and the catalog at once, so nothing is left to prune.
     async fn force_leave(&self, credential: &Credential, what: &ForceLeave) -> Result<Report, ApiError> {
-        self.require_leader()?;
-        self.require(credential, &[Requirement::write(Resource::Operator, "")])?;
+        self.cluster.require_leader()?;
+        self.permissions.require(credential, &[Requirement::write(Resource::Operator, "")])?;
         if self.members.force_left(&what.node) {
             self.remove_from_pool(&what.node, what.prune).await;
             Ok(Report::Done)
@@ -231,14 +211,14 @@ impl ServerDatacenter {
     }
 
     fn list_members(&self, credential: &Credential) -> Result<Report, ApiError> {
-        self.require_leader()?;
-        let rules = self.rules(credential)?;
+        self.cluster.require_leader()?;
+        let rules = self.permissions.rules(credential)?;
         let may_see = |member: &Member| rules.allows(&Requirement::read(Resource::Node, member.name.as_str()));
         Ok(Report::Members(self.members.list().into_iter().filter(may_see).collect()))
     }
 
     pub(crate) fn status(&self) -> Status {
-        let leader = self.known_leader();
+        let leader = self.cluster.known_leader();
         let members = self.consensus.membership();
         let mut peers: Vec<String> = members.voters.iter().map(|it| it.server.address.clone()).collect();
         peers.sort();
@@ -272,51 +252,9 @@ impl ServerDatacenter {
         }
     }
 
-    /// Signs the intermediate CA of a secondary datacenter. That lets it impersonate every service in the mesh, which
-    /// the required `acl:write` already allows.
-    pub(crate) async fn sign_intermediate(
-        &self,
-        credential: &Credential,
-        datacenter: &str,
-        csr: &[u8],
-    ) -> Result<SignedIntermediate, ApiError> {
-        if let Some(primary) = &self.settings.primary {
-            return Err(ApiError::failed(format!(
-                "only the primary datacenter signs intermediates: send the request to {primary:?}"
-            )));
-        }
-        self.fresh().await?;
-        self.require(credential, &[Requirement::write(Resource::Acl, "")])?;
-        let store = self.published.load();
-        let record = stored_ca(&store)?;
-        let shape = ca::shape(&record.settings.clone().unwrap_or_default());
-        let authority = ca::opened(record, &self.seal)?;
-        authority.check_room_for_secondaries().map_err(|error| ApiError::failed(error.to_string()))?;
-        let chain_pem = authority
-            .sign_intermediate(shape, request_text(csr)?, datacenter, self.clock.now(), &*self.rng)
-            .map_err(|error| ApiError::bad_request(error.to_string()))?;
-        tracing::info!(datacenter, "signed an intermediate CA for a secondary datacenter");
-        Ok(SignedIntermediate { chain_pem, roots: record.roots() })
-    }
-
-    async fn sign_leaf(&self, credential: &Credential, request: &SignLeaf) -> Result<LeafCertificate, ApiError> {
-        self.options.require_mesh()?;
-        self.fresh().await?;
-        self.require(credential, &[Requirement::write(Resource::Service, request.service.as_str())])?;
-        self.sign_service_certificate(self.namespace_of(credential), &request.service, &request.csr).await
-    }
-
-    /// The mesh's trust domain, once the first leader has made it.
-    pub(crate) fn trust_domain(&self) -> Result<TrustDomain, ApiError> {
-        self.published.look(|store| {
-            let domain = &stored_ca(store)?.trust_domain;
-            domain.parse().map_err(|error| ApiError::failed(format!("stored trust domain: {error}")))
-        })
-    }
-
     async fn create_join_token(&self, credential: &Credential, request: &CreateJoinToken) -> Result<Report, ApiError> {
-        self.require_leader()?;
-        self.require(credential, &[Requirement::write(Resource::Acl, "")])?;
+        self.cluster.require_leader()?;
+        self.permissions.require(credential, &[Requirement::write(Resource::Acl, "")])?;
         let lifetime = Duration::from_secs(request.valid_seconds);
         let (uses, longest) = if request.reusable {
             ("many uses", REUSABLE_JOIN_TOKEN_LIFETIME_MAX)
@@ -342,15 +280,15 @@ impl ServerDatacenter {
             node: request.node.clone(),
         };
         let id = token.id();
-        self.carry_out(LeaderTask::Login, Command::JoinTokenSet(token)).await?;
+        self.writer.carry_out(LeaderTask::Login, Command::JoinTokenSet(token)).await?;
         Ok(Report::JoinToken(Credential::new(secret), Some(id)))
     }
 
     /// Lists the unexpired join tokens.
     async fn join_tokens(&self, credential: &Credential) -> Result<Vec<JoinToken>, ApiError> {
-        self.require_leader()?;
-        self.fresh().await?;
-        self.require(credential, &[Requirement::write(Resource::Acl, "")])?;
+        self.cluster.require_leader()?;
+        self.cluster.fresh().await?;
+        self.permissions.require(credential, &[Requirement::write(Resource::Acl, "")])?;
         let now = self.now();
         Ok(self.published.load().join_tokens().filter(|it| it.expiration_time > now).cloned().collect())
     }
@@ -361,7 +299,7 @@ impl ServerDatacenter {
         let token = found.ok_or_else(|| ApiError::not_found(format!("there is no join token with the id {id:?}")))?;
         // Expired tokens are reaped before the next command is applied, so this also stops a login in progress.
         let ended = JoinToken { expiration_time: Timestamp::default(), ..token };
-        self.carry_out(LeaderTask::Login, Command::JoinTokenSet(ended)).await?;
+        self.writer.carry_out(LeaderTask::Login, Command::JoinTokenSet(ended)).await?;
         Ok(Report::Done)
     }
 }
@@ -411,7 +349,7 @@ mod tests {
             let server = testing::guarded(authorizer).await;
             let registration = serde_json::json!({"Node": "db-1", "ID": ID, "Address": "10.0.0.2"});
             let command = Command::Register(serde_json::from_value(registration).unwrap());
-            server.datacenter.carry_out(LeaderTask::Reconcile, command).await.unwrap();
+            server.datacenter.writer.carry_out(LeaderTask::Reconcile, command).await.unwrap();
             server.datacenter.keepalive(&Credential::anonymous(), member(name, id, "node")).map(|_| ())
         };
         let guarded = || Authorizer { acl_enabled: true, ..Authorizer::default() };

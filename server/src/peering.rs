@@ -30,42 +30,40 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use lictor_agent::listeners::{self, Listeners};
 use lictor_agent_core::Agent;
 use lictor_agent_core::listener_tls::OwnCertificate;
-use lictor_peering::{Edit, Peering, PeeringChange, PeeringStatus, StreamStatus, TrustBundle, names};
-use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
-use lictor_runtime::{Resolver, Tasks};
+use lictor_identity::SealKey;
+use lictor_peering::{Edit, Peering, PeeringChange, StreamStatus, TrustBundle, names};
+use lictor_rpc::forward::RpcPool;
+use lictor_runtime::transport::Boxed;
+use lictor_runtime::{Clock, Resolver, Rng, Tasks};
 use lictor_state::access::{Authorized, LeaderTask, Rules};
+use lictor_state::published::Published;
 use lictor_state::{ExtendedChange, Store};
 use lictor_types::config_entry::ConfigEntry;
 use lictor_types::error::ErrorKind;
-use lictor_types::{Access, ApiError, Command, ConfigKind, Credential, Requirement, Resource};
+use lictor_types::{Access, ApiError, Command, ConfigKind, Requirement, Resource, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
-use crate::datacenter::ServerDatacenter;
+use crate::cluster::Cluster;
+use crate::datacenter::writer::RaftWriter;
+use crate::datacenter::{ServerDatacenter, ServerSettings};
+use crate::features::Features;
+use crate::options::ServerOptions;
+use crate::permissions::Permissions;
+use crate::raft::Consensus;
+use crate::shared::Shared;
 
-/// How long a read of peerings waits for the leader's view of their streams.
-const STATUS_LIMIT: Duration = Duration::from_millis(500);
 /// Attempts of an update that other updates of the same peering overtake.
 const UPDATE_ATTEMPTS: usize = 8;
 
-/// What a server holds about peers outside the replicated state.
-#[derive(Default)]
-pub(crate) struct Peerings {
-    network: OnceLock<Network>,
-    /// The leader's links, by peer.
-    links: watch::Sender<BTreeMap<String, Arc<links::Link>>>,
-    /// Where dialers find this datacenter's servers. The leader refreshes it.
-    addresses: watch::Sender<Vec<String>>,
-    /// Shared by all peers, because every local change makes each look for changed exports.
-    scans: throttle::Throttle,
-    /// The newest certificate for peers.
-    certificate: Mutex<Option<listener::Certificate>>,
+/// Copies the primary datacenter's intentions to a secondary, before it lets a peer in.
+pub(crate) trait IntentionReplication: Send + Sync {
+    /// Does nothing in a primary datacenter.
+    fn replicate_now(&self) -> Boxed<'_, Result<(), ApiError>>;
 }
 
 /// Known once the listeners are open.
@@ -78,16 +76,6 @@ struct Network {
     tasks: Tasks,
 }
 
-impl Peerings {
-    pub(crate) fn port(&self) -> Option<u16> {
-        self.network.get()?.port
-    }
-
-    pub(crate) fn streams(&self) -> BTreeMap<String, StreamStatus> {
-        self.links.borrow().iter().map(|(name, link)| (name.clone(), link.status.lock().clone())).collect()
-    }
-}
-
 /// Opens a server's listeners. Those for gRPC over TLS also serve peers.
 pub(crate) async fn open_listeners(
     datacenter: &Arc<ServerDatacenter>,
@@ -96,7 +84,7 @@ pub(crate) async fn open_listeners(
     resolver: Resolver,
     tasks: &Tasks,
 ) -> io::Result<Listeners> {
-    let host = Arc::new(listener::Listener::new(Arc::clone(datacenter)));
+    let host = Arc::new(listener::Listener::new(Arc::clone(&datacenter.peerings), datacenter.clone()));
     let listeners = listeners::open_with(agent, Some(own), Some(host), tasks).await?;
     let port = listeners.grpc_tls.first().map(|address| address.port());
     let network = Network { port, listeners: listeners.grpc_tls.clone(), resolver, tasks: tasks.clone() };
@@ -141,8 +129,73 @@ fn check_consumers(exports: &ConfigEntry) -> Result<(), ApiError> {
     Ok(())
 }
 
-impl ServerDatacenter {
-    pub(crate) fn is_peering_enabled(&self) -> bool {
+/// A server's peerings: their commands and streams, and what it holds about peers outside the replicated state.
+pub(crate) struct Peerings {
+    network: OnceLock<Network>,
+    /// The leader's links, by peer.
+    links: watch::Sender<BTreeMap<String, Arc<links::Link>>>,
+    /// Where dialers find this datacenter's servers. The leader refreshes it.
+    addresses: watch::Sender<Vec<String>>,
+    /// Shared by all peers, because every local change makes each look for changed exports.
+    scans: throttle::Throttle,
+    /// The newest certificate for peers.
+    certificate: Mutex<Option<listener::Certificate>>,
+    cluster: Arc<Cluster>,
+    permissions: Arc<Permissions>,
+    writer: Arc<RaftWriter>,
+    features: Arc<Features>,
+    consensus: Consensus,
+    published: Arc<Published>,
+    peers: Arc<RpcPool>,
+    seal: Arc<SealKey>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    settings: Arc<ServerSettings>,
+    options: Arc<ServerOptions>,
+}
+
+impl Peerings {
+    pub(crate) fn new(
+        shared: &Shared,
+        cluster: &Arc<Cluster>,
+        permissions: &Arc<Permissions>,
+        writer: &Arc<RaftWriter>,
+        features: &Arc<Features>,
+    ) -> Self {
+        Self {
+            network: OnceLock::new(),
+            links: watch::Sender::default(),
+            addresses: watch::Sender::default(),
+            scans: throttle::Throttle::default(),
+            certificate: Mutex::default(),
+            cluster: Arc::clone(cluster),
+            permissions: Arc::clone(permissions),
+            writer: Arc::clone(writer),
+            features: Arc::clone(features),
+            consensus: shared.consensus.clone(),
+            published: Arc::clone(&shared.published),
+            peers: Arc::clone(&shared.peers),
+            seal: Arc::clone(&shared.seal),
+            clock: Arc::clone(&shared.clock),
+            rng: Arc::clone(&shared.rng),
+            settings: Arc::clone(&shared.settings),
+            options: Arc::clone(&shared.options),
+        }
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp::from(self.clock.now())
+    }
+
+    pub(crate) fn port(&self) -> Option<u16> {
+        self.network.get()?.port
+    }
+
+    pub(crate) fn streams(&self) -> BTreeMap<String, StreamStatus> {
+        self.links.borrow().iter().map(|(name, link)| (name.clone(), link.status.lock().clone())).collect()
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
         self.options.extensions.read().peering_enabled
     }
 
@@ -151,12 +204,12 @@ impl ServerDatacenter {
     }
 
     /// Checks the `peering` rule or, as in Consul, the `operator` rule where there is none.
-    pub(crate) fn require_peering(&self, rules: &Rules, access: Access) -> Result<(), ApiError> {
+    pub(crate) fn require_access(&self, rules: &Rules, access: Access) -> Result<(), ApiError> {
         // Earlier releases let any token list the peerings, of which there were none.
         if access == Access::Read && self.published.look(|store| store.peerings().len() == 0) {
             return Ok(());
         }
-        if self.grants_peering(rules, access) {
+        if self.grants_access(rules, access) {
             return Ok(());
         }
         let token = rules.accessor_id().map_or("anonymous token".into(), |id| format!("token with AccessorID '{id}'"));
@@ -164,30 +217,17 @@ impl ServerDatacenter {
         Err(ApiError::permission_denied(format_args!("{token} lacks permission 'peering:{access}'")))
     }
 
-    pub(crate) fn grants_peering(&self, rules: &Rules, access: Access) -> bool {
+    pub(crate) fn grants_access(&self, rules: &Rules, access: Access) -> bool {
         let of_operator = || rules.allows(&Requirement { resource: Resource::Operator, name: String::new(), access });
         let level = rules.policy_sources().filter_map(crate::acl::rules::peering).max();
         level.map_or_else(of_operator, |level| level.grants(access))
     }
 
-    /// Leaves the statuses as they are if the leader does not respond.
-    pub(crate) async fn add_stream_statuses(&self, statuses: &mut [PeeringStatus]) {
-        if statuses.is_empty() {
-            return;
-        }
-        let deadline = Instant::now() + STATUS_LIMIT;
-        let response =
-            self.execute_at_leader(&Credential::anonymous(), ExtendedCommand::PeeringStreams, deadline).await;
-        if let Ok(ExtendedOutcome::PeeringStreams(mut streams)) = response {
-            statuses.iter_mut().for_each(|it| it.stream = streams.remove(&it.peering.name).unwrap_or_default());
-        }
-    }
-
-    fn peering(&self, name: &str) -> Option<Arc<Peering>> {
+    fn by_name(&self, name: &str) -> Option<Arc<Peering>> {
         self.published.look(|store| store.peering(name).cloned())
     }
 
-    fn peering_by_id(&self, id: &str) -> Option<Arc<Peering>> {
+    fn by_id(&self, id: &str) -> Option<Arc<Peering>> {
         self.published.look(|store| store.peerings().find(|peering| peering.id == id).cloned())
     }
 
@@ -201,23 +241,23 @@ impl ServerDatacenter {
         })
     }
 
-    async fn edit_peering(&self, Peering { name, id, .. }: &Peering, edit: Edit) -> Result<bool, ApiError> {
+    async fn edit(&self, Peering { name, id, .. }: &Peering, edit: Edit) -> Result<bool, ApiError> {
         let change = ExtendedChange::Peering(PeeringChange { name: name.clone(), id: id.clone(), edit });
-        self.propose_extended(Authorized::system(LeaderTask::Replicate, change)).await
+        self.writer.propose_extended(Authorized::system(LeaderTask::Replicate, change)).await
     }
 
     /// Stores what `update` makes of the newest version of `of`, or of `of` itself if that is new. Writes nothing if
     /// nothing changes.
-    async fn update_peering(
+    async fn update(
         &self,
         of: &Peering,
         update: &(dyn Fn(&mut Peering) -> Result<(), ApiError> + Sync),
     ) -> Result<(), ApiError> {
         for _ in 0..UPDATE_ATTEMPTS {
-            let stored = self.peering(&of.name).filter(|stored| stored.id == of.id);
+            let stored = self.by_name(&of.name).filter(|stored| stored.id == of.id);
             let mut updated = stored.as_deref().unwrap_or(of).clone();
             update(&mut updated)?;
-            if stored.as_deref() == Some(&updated) || self.edit_peering(of, Edit::Set(Box::new(updated))).await? {
+            if stored.as_deref() == Some(&updated) || self.edit(of, Edit::Set(Box::new(updated))).await? {
                 return Ok(());
             }
             if stored.is_none() {

@@ -1,37 +1,65 @@
 //! Raft membership operations for operators and servers.
 
+use std::sync::Arc;
+
 use lictor_state::access::LeaderTask;
+use lictor_state::published::Published;
 use lictor_types::autopilot::PeerStatus;
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Report, ServerAddress};
 use lictor_types::{ApiError, Command, Credential, Requirement, Resource};
 
-use crate::datacenter::{LEADER_SILENT_AFTER, ServerDatacenter};
-use crate::leader::autopilot;
-use crate::raft::{Member, ServerId};
+use crate::cluster::{Cluster, LEADER_SILENT_AFTER};
+use crate::datacenter::writer::RaftWriter;
+use crate::permissions::Permissions;
+use crate::raft::{Consensus, Member, ServerId};
 use crate::raft_address;
+use crate::shared::Shared;
 
-impl ServerDatacenter {
+/// Adds, moves and removes servers, and transfers leadership.
+pub(crate) struct RaftOperations {
+    cluster: Arc<Cluster>,
+    permissions: Arc<Permissions>,
+    writer: Arc<RaftWriter>,
+    consensus: Consensus,
+    published: Arc<Published>,
+}
+
+impl RaftOperations {
+    pub(crate) fn new(
+        shared: &Shared,
+        cluster: &Arc<Cluster>,
+        permissions: &Arc<Permissions>,
+        writer: &Arc<RaftWriter>,
+    ) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            permissions: Arc::clone(permissions),
+            writer: Arc::clone(writer),
+            consensus: shared.consensus.clone(),
+            published: Arc::clone(&shared.published),
+        }
+    }
+
     fn raft_member(&self, is_it: impl Fn(&Member) -> bool) -> Option<Member> {
         let members = self.consensus.membership();
         members.voters.into_iter().chain(members.learners).find(is_it)
     }
 
-    fn may_operate(&self, credential: &Credential, write: bool) -> Result<(), ApiError> {
-        let requirement = if write { Requirement::write } else { Requirement::read };
-        self.require(credential, &[requirement(Resource::Operator, "")])
+    fn may_operate(&self, credential: &Credential) -> Result<(), ApiError> {
+        self.permissions.require(credential, &[Requirement::write(Resource::Operator, "")])
     }
 
     /// Adds a new or returning server as a learner, or records the new address of an unreachable member.
     pub(crate) async fn join_server(&self, server: &ServerAddress) -> Result<Report, ApiError> {
-        self.require_leader()?;
+        self.cluster.require_leader()?;
         if self.published.load().is_removed_server(&server.id) {
             return Err(ApiError::failed(removed_for_ever(&server.id, server.name.as_str())));
         }
         let (id, server) = raft_address::raft_server(server)?;
         if let Some(member) = self.raft_member(|it| it.id == id) {
             self.record_move(&member, &server.address)?;
-            return Ok(Report::Servers(self.servers(), None));
+            return Ok(Report::Servers(self.cluster.servers(), None));
         }
         // A server with the same name would take over the existing server's vote.
         let is_taken = |it: &Member| it.server.name.eq_ignore_ascii_case(&server.name) && self.responds(it.id);
@@ -43,7 +71,7 @@ impl ServerDatacenter {
             )));
         }
         self.consensus.add_learner(id, server).await.map_err(raft_address::refuse)?;
-        Ok(Report::Servers(self.servers(), None))
+        Ok(Report::Servers(self.cluster.servers(), None))
     }
 
     /// Returns whether this leader has had recent contact with a server.
@@ -69,8 +97,8 @@ impl ServerDatacenter {
 
     /// Removes a server permanently. The id is recorded first, so that a leader task can finish an interrupted removal.
     pub(crate) async fn remove_server(&self, credential: &Credential, id: &str) -> Result<Report, ApiError> {
-        self.require_leader()?;
-        self.may_operate(credential, true)?;
+        self.cluster.require_leader()?;
+        self.may_operate(credential)?;
         let id = raft_address::id(id)?;
         let member = self.raft_member(|it| it.id == id);
         let is_removed = self.published.load().is_removed_server(&id.to_string());
@@ -79,7 +107,7 @@ impl ServerDatacenter {
         }
         self.refuse_to_lose_the_last_voter(id)?;
         if !is_removed {
-            self.write_as(LeaderTask::Membership, Command::ServerRemoved(id.to_string())).await?;
+            self.writer.write_as(LeaderTask::Membership, Command::ServerRemoved(id.to_string())).await?;
         }
         if member.is_some() {
             self.take_out(id).await?;
@@ -88,8 +116,8 @@ impl ServerDatacenter {
     }
 
     pub(crate) async fn remove_server_at(&self, credential: &Credential, address: &str) -> Result<Report, ApiError> {
-        self.require_leader()?;
-        self.may_operate(credential, true)?;
+        self.cluster.require_leader()?;
+        self.may_operate(credential)?;
         match self.raft_member(|it| it.server.address == address) {
             Some(member) => self.remove_server(credential, &member.id.to_string()).await,
             None => Err(ApiError::failed(format!("address {address:?} was not found in the Raft configuration"))),
@@ -98,7 +126,7 @@ impl ServerDatacenter {
 
     /// Removes a server that is leaving gracefully. It keeps its log and may rejoin.
     pub(crate) async fn leave_raft(&self, id: &str) -> Result<Report, ApiError> {
-        self.require_leader()?;
+        self.cluster.require_leader()?;
         let id = raft_address::id(id)?;
         self.refuse_to_lose_the_last_voter(id)?;
         if self.raft_member(|it| it.id == id).is_some() {
@@ -124,8 +152,8 @@ impl ServerDatacenter {
     }
 
     pub(crate) async fn transfer_leader(&self, credential: &Credential, to: Option<&str>) -> Result<Report, ApiError> {
-        self.require_leader()?;
-        self.may_operate(credential, true)?;
+        self.cluster.require_leader()?;
+        self.may_operate(credential)?;
         let to = to.map(raft_address::id).transpose()?;
         self.consensus.transfer_leader(to).await.map_err(raft_address::refuse)?;
         Ok(Report::Done)
@@ -137,24 +165,13 @@ impl ServerDatacenter {
         if self.published.load().is_removed_server(&id.to_string()) {
             return Ok(Report::Standing(PeerStatus::Removed));
         }
-        if !self.is_member() || !self.is_led() {
+        if !self.cluster.is_member() || !self.cluster.is_led() {
             let why = "cannot report membership: this server has no contact with a leader";
             return Err(ApiError::new(ErrorKind::Unavailable, why));
         }
         let status =
             if self.raft_member(|it| it.id == id).is_some() { PeerStatus::Member } else { PeerStatus::Stranger };
         Ok(Report::Standing(status))
-    }
-
-    pub(crate) fn autopilot_state(&self, credential: &Credential) -> Result<Report, ApiError> {
-        self.require_leader()?;
-        self.may_operate(credential, false)?;
-        Ok(Report::Autopilot(Box::new(autopilot::state(self))))
-    }
-
-    pub(crate) fn raft_peers(&self, credential: &Credential) -> Result<Report, ApiError> {
-        self.may_operate(credential, false)?;
-        Ok(Report::RaftPeers(autopilot::peers(self)))
     }
 }
 

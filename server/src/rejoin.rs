@@ -19,7 +19,8 @@ use lictor_types::{Member, MemberStatus};
 use tokio::sync::watch;
 
 use crate::bootstrap::{WarningThrottle, probe, request_join};
-use crate::datacenter::{LEADER_SILENT_AFTER, ServerDatacenter};
+use crate::cluster::LEADER_SILENT_AFTER;
+use crate::datacenter::ServerDatacenter;
 use crate::raft::DataDirectory;
 use crate::raft_operations::removed_for_ever;
 
@@ -37,9 +38,9 @@ pub(crate) async fn watch(
     let (mut join_is_checked, mut join_warnings) = (false, WarningThrottle::default());
     loop {
         tokio::time::sleep(LEADER_SILENT_AFTER).await;
-        if datacenter.is_led() && !join_is_checked {
+        if datacenter.cluster.is_led() && !join_is_checked {
             join_is_checked = true;
-            let members = datacenter.servers();
+            let members = datacenter.cluster.servers();
             let others: Vec<String> =
                 join.iter().filter(|address| members.iter().all(|it| it.address != **address)).cloned().collect();
             // Not fatal: the server may be serving its own cluster correctly, with only a wrong join address.
@@ -48,11 +49,11 @@ pub(crate) async fn watch(
             }
         }
         // A server without a log cannot have been removed, and is still discovering a cluster.
-        if datacenter.is_led() || !datacenter.consensus.is_initialized().await {
+        if datacenter.cluster.is_led() || !datacenter.consensus.is_initialized().await {
             continue;
         }
         let mut addresses: BTreeSet<String> = join.iter().cloned().collect();
-        addresses.extend(datacenter.servers().into_iter().map(|it| it.address));
+        addresses.extend(datacenter.cluster.servers().into_iter().map(|it| it.address));
         addresses.extend(datacenter.members.servers().iter().filter_map(server_address));
         addresses.remove(&own.address);
         let statuses = join_all(addresses.iter().map(|address| fetch_peer_status(&datacenter, address, &own.id))).await;
@@ -113,7 +114,7 @@ pub(crate) fn server_address(member: &Member) -> Option<String> {
 
 /// Probes these addresses and gives Raft the current address of each member found.
 async fn learn_where_others_are(datacenter: &ServerDatacenter, addresses: &BTreeSet<String>) {
-    let known = datacenter.servers();
+    let known = datacenter.cluster.servers();
     let probes = join_all(addresses.iter().map(|address| probe(datacenter, address))).await;
     for server in probes.into_iter().flatten().map(|probe| probe.server) {
         if known.iter().any(|it| it.id == server.id)

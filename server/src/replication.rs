@@ -27,6 +27,7 @@ use lictor_rpc::Datacenter;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedResponse};
 use lictor_rpc::forward::Forwarder;
 use lictor_runtime::Backoff;
+use lictor_runtime::transport::Boxed;
 use lictor_state::access::{Authorized, LeaderTask};
 use lictor_types::acl::{AclDelete, AclKind, AclQuery, AclRow, AclSet, AclWhich, Link, Policy, Role};
 use lictor_types::command::{Effect, IntentionsDelete, IntentionsSet};
@@ -43,6 +44,7 @@ use parking_lot::Mutex;
 use crate::acl::{RESERVED, seal_secret};
 use crate::datacenter::{ServerDatacenter, written};
 use crate::leader::ca;
+use crate::peering::IntentionReplication;
 
 /// The minimum interval between rounds, for data that changes constantly or an unreachable primary.
 const ROUND_DELAY: Duration = Duration::from_secs(1);
@@ -412,7 +414,9 @@ impl ServerDatacenter {
             let mut desired = rows(read.answer)?;
             // Read second, so that an entry that has just got a peer's denial is not copied without it.
             if part == Part::Intentions {
-                desired.extend(self.peered_intentions_of(primary, &credential).await?.into_iter().map(intentions_row));
+                desired.extend(
+                    self.peerings.peered_intentions_of(primary, &credential).await?.into_iter().map(intentions_row),
+                );
             }
             self.verify_primary(primary).await?;
             let hidden = |row: &Row| matches!(row, Row::Access(AclRow::Token(it)) if it.secret == HIDDEN_SECRET);
@@ -441,7 +445,7 @@ impl ServerDatacenter {
         for (id, row) in desired.iter().filter(|(id, row)| held.get(*id) != Some(row)) {
             match row {
                 Row::Intentions(it) if !it.peers.is_empty() => {
-                    refused = self.replicate_peered_intentions(it.clone()).await.err().or(refused);
+                    refused = self.peerings.replicate_peered_intentions(it.clone()).await.err().or(refused);
                 }
                 _ => sets.push(self.setting(row, !held.contains_key(id))?),
             }
@@ -452,7 +456,7 @@ impl ServerDatacenter {
         // Delete first, to free names for the new rows.
         for commands in [removals.collect(), renamed, sets] {
             let mut written = stream::iter(commands)
-                .map(|it| self.write_as(LeaderTask::Replicate, it))
+                .map(|it| self.writer.write_as(LeaderTask::Replicate, it))
                 .buffer_unordered(WRITES_AT_ONCE);
             while let Some(outcome) = written.next().await {
                 if let Effect::Refused(error) = outcome?.effect {
@@ -479,6 +483,12 @@ impl ServerDatacenter {
     }
 }
 
+impl IntentionReplication for ServerDatacenter {
+    fn replicate_now(&self) -> Boxed<'_, Result<(), ApiError>> {
+        Box::pin(self.copy_intentions())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -494,7 +504,7 @@ mod tests {
             };
             let desired = rows(Answer::Acl(["p1", "p2"].into_iter().zip(names).map(policy).collect())).unwrap();
             let query = Query::Acl(AclQuery { kind: AclKind::Policy, which: AclWhich::All });
-            server.datacenter.fresh().await.unwrap();
+            server.datacenter.cluster.fresh().await.unwrap();
             server.datacenter.copy_rows(desired, query.clone()).await.unwrap();
 
             let store = server.datacenter.published.load();

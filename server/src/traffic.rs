@@ -11,24 +11,31 @@ mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lictor_config::Extensions;
+use lictor_rpc::forward::RpcPool;
 use lictor_rpc::limits::offload;
 use lictor_rpc::traffic::{self, TrafficCall, TrafficRequest, TrafficResponse};
 use lictor_runtime::PeerIdentity;
 use lictor_state::access::Rules;
+use lictor_state::published::Published;
 use lictor_types::name::NAME_BYTES_MAX;
+use lictor_types::rpc::Probe;
 use lictor_types::traffic::{
     Direction, Edge, Gap, GapKind, HIDDEN_PEER, OTHER_PEERS, Observation, ObservedEdge, RECENT_WINDOW, STEP,
     SUMMARY_EDGES_MAX, Summary, TrafficQuery, WINDOW_MAX,
 };
 use lictor_types::{ApiError, Credential, Requirement, Resource, Timestamp, gateway};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::datacenter::ServerDatacenter;
-use crate::raft::{Member, ServerId};
+use crate::permissions::Permissions;
+use crate::raft::{Consensus, Member, ServerId};
+use crate::shared::Shared;
 use series::Resolution;
 use store::{Store, Tenant, Window};
 
@@ -45,14 +52,6 @@ const ADDRESS_BYTES_MAX: usize = 64;
 /// The service meta with the namespace of a service that none has claimed.
 const NAMESPACE_META: &str = "lictor-namespace";
 
-/// A server's recent traffic.
-pub(crate) struct Traffic {
-    /// The wall clock at the start. Steps line up across servers, and no later change of the clock moves them.
-    started: (Timestamp, Instant),
-    limit_bytes: usize,
-    state: Mutex<State>,
-}
-
 struct State {
     store: Store,
     /// When this server began to keep traffic.
@@ -61,22 +60,6 @@ struct State {
     has_lost_data: bool,
     /// The name of each server, and when it was last a member.
     servers: BTreeMap<ServerId, (String, Timestamp)>,
-}
-
-impl Traffic {
-    /// `is_restart` is false for a server without a log, to which no proxy has reported yet.
-    pub(crate) fn new(now: Timestamp, is_restart: bool, memory_bytes: Option<u64>) -> Self {
-        let limit_bytes = (memory_bytes.unwrap_or(u64::MAX) / MEMORY_DIVISOR).min(MEMORY_BYTES_MAX) as usize;
-        Self {
-            started: (now, Instant::now()),
-            limit_bytes,
-            state: Mutex::new(State::new(now, is_restart, limit_bytes)),
-        }
-    }
-
-    fn now(&self) -> Timestamp {
-        self.started.0.after(self.started.1.elapsed())
-    }
 }
 
 impl State {
@@ -90,9 +73,44 @@ impl State {
     }
 }
 
-impl ServerDatacenter {
+/// A server's recent traffic.
+pub(crate) struct Traffic {
+    /// The wall clock at the start. Steps line up across servers, and no later change of the clock moves them.
+    started: (Timestamp, Instant),
+    limit_bytes: usize,
+    state: Mutex<State>,
+    /// Has this server's name.
+    probe: watch::Receiver<Probe>,
+    permissions: Arc<Permissions>,
+    consensus: Consensus,
+    published: Arc<Published>,
+    peers: Arc<RpcPool>,
+    extensions: Arc<RwLock<Extensions>>,
+}
+
+impl Traffic {
+    pub(crate) fn new(shared: &Shared, permissions: &Arc<Permissions>, probe: watch::Receiver<Probe>) -> Self {
+        let now = Timestamp::from(shared.clock.now());
+        let memory_bytes = shared.options.memory_bytes.unwrap_or(u64::MAX);
+        let limit_bytes = (memory_bytes / MEMORY_DIVISOR).min(MEMORY_BYTES_MAX) as usize;
+        // No proxy has reported yet to a server without a log.
+        let is_restart = probe.borrow().initialized;
+
+        Self {
+            started: (now, Instant::now()),
+            limit_bytes,
+            state: Mutex::new(State::new(now, is_restart, limit_bytes)),
+            probe,
+            permissions: Arc::clone(permissions),
+            consensus: shared.consensus.clone(),
+            published: Arc::clone(&shared.published),
+            peers: Arc::clone(&shared.peers),
+            extensions: Arc::clone(&shared.options.extensions),
+        }
+    }
+
     /// Serves a call that arrived by RPC.
-    pub(crate) async fn serve_traffic(&self, peer: PeerIdentity, request: TrafficRequest) -> TrafficResponse {
+    pub(crate) async fn serve(&self, peer: PeerIdentity, request: TrafficRequest) -> TrafficResponse {
         let TrafficRequest { credential, call, .. } = request;
         match (peer, call) {
             (PeerIdentity::Client { node }, TrafficCall::Report(summary)) => {
@@ -105,15 +123,15 @@ impl ServerDatacenter {
     }
 
     /// Serves a call of this server's own agent.
-    pub(crate) async fn own_traffic(&self, credential: &Credential, call: TrafficCall) -> TrafficResponse {
+    pub(crate) async fn serve_own(&self, credential: &Credential, call: TrafficCall) -> TrafficResponse {
         let peer = PeerIdentity::Client { node: self.own_name() };
-        self.serve_traffic(peer, TrafficRequest::new(credential.clone(), call)).await
+        self.serve(peer, TrafficRequest::new(credential.clone(), call)).await
     }
 
     fn add_summary(&self, credential: &Credential, node: &str, summary: Summary) -> TrafficResponse {
         let now = self.require_traffic()?;
         validate(&summary)?;
-        let rules = self.rules(credential)?;
+        let rules = self.permissions.rules(credential)?;
         let services: BTreeSet<_> = summary.edges.iter().map(|(edge, _)| edge.service.to_ascii_lowercase()).collect();
         let mut tenants = BTreeMap::new();
         for service in services {
@@ -121,7 +139,7 @@ impl ServerDatacenter {
             let owner = self.published.look(|store| store.service_owner(&service).map(str::to_owned));
             tenants.insert(service.clone(), owner.map_or(Tenant::Service(service), Tenant::Namespace));
         }
-        let mut state = self.traffic.state.lock();
+        let mut state = self.state.lock();
         if state.store.sweep(now) {
             state.record_members(now, &self.raft_members());
         }
@@ -139,7 +157,7 @@ impl ServerDatacenter {
     async fn read_traffic(&self, credential: &Credential, query: TrafficQuery) -> TrafficResponse {
         // An invalid query or token costs the other servers nothing.
         resolution(&query)?;
-        self.rules(credential)?;
+        self.permissions.rules(credential)?;
         let members = self.raft_members();
         let others = members.iter().filter(|member| member.id != self.consensus.id()).map(async |member| {
             let request = TrafficRequest::new(credential.clone(), TrafficCall::ReadLocal(query.clone()));
@@ -155,7 +173,7 @@ impl ServerDatacenter {
 
     async fn read_local_traffic(&self, credential: &Credential, query: &TrafficQuery) -> TrafficResponse {
         let (now, resolution) = (self.require_traffic()?, resolution(query)?);
-        let rules = self.rules(credential)?;
+        let rules = self.permissions.rules(credential)?;
         let (start, current_step) = (resolution.window_start(now, query.window()), resolution.current_step(now));
         let window = Window { resolution, start, current_step, with_series: query.with_series };
         let mut observation = Observation::default();
@@ -167,7 +185,7 @@ impl ServerDatacenter {
 
     fn add_server_gaps(&self, observation: &mut Observation) {
         let members = self.raft_members();
-        let mut state = self.traffic.state.lock();
+        let mut state = self.state.lock();
         state.store.sweep(observation.now);
         state.record_members(observation.now, &members);
         observation.observed_since = state.since;
@@ -196,7 +214,7 @@ impl ServerDatacenter {
         };
         let is_readable = |service: &str| rules.allows(&Requirement::read(Resource::Service, service));
         let limit = if query.with_series { SERIES_MAX } else { EDGES_MAX };
-        let services = self.traffic.state.lock().store.services();
+        let services = self.state.lock().store.services();
         for service in services {
             if !is_readable(&service) {
                 observation.is_filtered = true;
@@ -217,7 +235,7 @@ impl ServerDatacenter {
                 matches(query, &observed).then_some(observed)
             };
             // Locked for one service at a time, so that summaries do not wait for a large read.
-            let state = self.traffic.state.lock();
+            let state = self.state.lock();
             let edges = state.store.read(&service, window, select);
             if !edges.is_empty() || may_concern(query, &service, &own_namespace) {
                 observation.gaps.extend(state.store.gaps(&service, window));
@@ -234,12 +252,16 @@ impl ServerDatacenter {
 
     /// Returns the time, unless recent traffic is switched off. A reload that does so frees the memory.
     fn require_traffic(&self) -> Result<Timestamp, ApiError> {
-        let now = self.traffic.now();
-        if self.options.extensions.read().recent_traffic_enabled {
+        let now = self.now();
+        if self.extensions.read().recent_traffic_enabled {
             return Ok(now);
         }
-        *self.traffic.state.lock() = State::new(now, true, self.traffic.limit_bytes);
+        *self.state.lock() = State::new(now, true, self.limit_bytes);
         Err(traffic::disabled())
+    }
+
+    fn now(&self) -> Timestamp {
+        self.started.0.after(self.started.1.elapsed())
     }
 
     fn raft_members(&self) -> Vec<Member> {
@@ -340,14 +362,14 @@ mod tests {
     }
 
     async fn call(server: &crate::core::Core, call: TrafficCall) -> TrafficResponse {
-        server.datacenter.own_traffic(&Credential::anonymous(), call).await
+        server.datacenter.traffic.serve_own(&Credential::anonymous(), call).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn summaries_are_summed_and_filtered_without_a_write() {
         let server = testing::server().await;
         let claim = ServiceClaim { service: "api".into(), namespace: "shop".into() };
-        server.datacenter.carry_out(LeaderTask::Login, Command::ServiceClaim(claim)).await.unwrap();
+        server.datacenter.writer.carry_out(LeaderTask::Login, Command::ServiceClaim(claim)).await.unwrap();
         for (service, peer) in [("api", "web"), ("API", "Web"), ("db", "batch")] {
             call(&server, report(service, peer)).await.unwrap();
         }
@@ -375,7 +397,7 @@ mod tests {
             (PeerIdentity::ServerElsewhere { datacenter: "dc9".into() }, read(|_| {})),
             (PeerIdentity::Client { node: "a".into() }, local),
         ] {
-            let response = server.datacenter.serve_traffic(peer, TrafficRequest::new(Credential::anonymous(), call));
+            let response = server.datacenter.traffic.serve(peer, TrafficRequest::new(Credential::anonymous(), call));
             assert_eq!(response.await.unwrap_err().status(), 403);
         }
     }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use lictor_agent_core::serf::{self, ServersByDatacenter};
+use lictor_agent_core::serf::{self, Pools, ServersByDatacenter};
 use lictor_rpc::datacenter::no_path;
 use lictor_rpc::forward::{Forwarder, FoundServer, RpcPool};
 use lictor_runtime::transport::SharedTransport;
@@ -133,27 +133,26 @@ impl OtherDatacenters {
         self.exist.send_replace(!updated.is_empty());
         *ways = updated;
     }
+
+    /// The datacenters of the WAN pool, once each has its route. The routes follow the pool with a short lag.
+    pub(crate) async fn list(&self, pools: &Pools, own: &str) -> Report {
+        const LAG_MAX: Duration = Duration::from_millis(500);
+        let maps = pools.datacenters(own).await;
+        let mut updates = self.exist.subscribe();
+        let others = || maps.iter().map(|map| &map.datacenter).filter(|name| name.as_str() != own);
+        let waiting = async {
+            while !others().all(|name| self.ways.lock().contains_key(name)) && updates.changed().await.is_ok() {}
+        };
+        // One that cannot be dialled never gets a route, and is listed all the same.
+        let _ = tokio::time::timeout(LAG_MAX, waiting).await;
+        Report::Datacenters(maps)
+    }
 }
 
 impl ServerDatacenter {
     /// Sets the servers of all datacenters, as the WAN pool reports them. With `rebalance`, picks new preferred ones.
     pub fn set_wan_servers(&self, found: &ServersByDatacenter, rebalance: bool) {
         self.remote_datacenters.found(&self.settings.datacenter, found, rebalance);
-    }
-
-    /// The datacenters of the WAN pool, once each has its route. The routes follow the pool with a short lag.
-    pub(crate) async fn list_datacenters(&self) -> Report {
-        const LAG_MAX: Duration = Duration::from_millis(500);
-        let maps = self.pools.datacenters(&self.settings.datacenter).await;
-        let routes = &self.remote_datacenters;
-        let mut updates = routes.exist.subscribe();
-        let others = || maps.iter().map(|it| &it.datacenter).filter(|name| **name != self.settings.datacenter);
-        let waiting = async {
-            while !others().all(|name| routes.ways.lock().contains_key(name)) && updates.changed().await.is_ok() {}
-        };
-        // One that cannot be dialled never gets a route, and is listed all the same.
-        let _ = tokio::time::timeout(LAG_MAX, waiting).await;
-        Report::Datacenters(maps)
     }
 }
 

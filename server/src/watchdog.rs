@@ -35,7 +35,7 @@ async fn follow(is_led: impl Fn() -> bool, limit: Duration, say: impl Fn()) {
 pub(crate) async fn watch(datacenter: Arc<ServerDatacenter>, longest_election: Duration) {
     let limit = longest_election * TIMES;
     let say = || {
-        if datacenter.is_member() {
+        if datacenter.cluster.is_member() {
             datacenter.server_metrics.leaderless.increment();
             let (status, members) = (datacenter.consensus.status(), datacenter.consensus.membership());
             let list = |servers: &[crate::raft::Member]| {
@@ -62,7 +62,7 @@ pub(crate) async fn watch(datacenter: Arc<ServerDatacenter>, longest_election: D
             );
         }
     };
-    follow(|| datacenter.is_led(), limit, say).await;
+    follow(|| datacenter.cluster.is_led(), limit, say).await;
 }
 
 #[cfg(test)]

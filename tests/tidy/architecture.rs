@@ -1,6 +1,6 @@
 //! The invariants of ARCHITECTURE.md that a text search can check.
 
-use crate::source::{PRODUCT, files, must_be_absent, root};
+use crate::source::{PRODUCT, files, must_be_absent, production_code, root};
 
 #[test]
 fn state_store_is_deterministic() {
@@ -32,9 +32,37 @@ fn only_the_datacenter_proposes() {
     must_be_absent(
         &["server", "crates", "sidecar"],
         &["consensus.propose("],
-        &["server/src/datacenter.rs"],
-        "only ServerDatacenter proposes to raft, after authorization",
+        &["server/src/datacenter/writer.rs"],
+        "only RaftWriter proposes to raft, after authorization",
     );
+}
+
+#[test]
+fn server_datacenter_has_under_150_methods() {
+    let mut methods = 0;
+    for (_, code) in production_code("server/src") {
+        for block in code.split("\nimpl ServerDatacenter {").skip(1) {
+            let lines = block.lines().take_while(|line| *line != "}");
+            // rustfmt indents a method by four spaces, and its body by more.
+            methods += lines.filter(|line| !line.starts_with("     ") && line.contains(" fn ")).count();
+        }
+    }
+
+    assert!(methods > 0, "found no `impl ServerDatacenter`: update this rule");
+    assert!(methods < 150, "ServerDatacenter has {methods} methods: give a feature its own struct, like `Peerings`");
+}
+
+#[test]
+fn no_source_file_has_over_700_lines() {
+    let mut too_long = Vec::new();
+    for (path, text) in files(".", &["rs"]) {
+        let lines = text.lines().count();
+        if lines > 700 {
+            too_long.push(format!("{path}: {lines} lines"));
+        }
+    }
+
+    assert!(too_long.is_empty(), "split these files by job:\n{}", too_long.join("\n"));
 }
 
 #[test]

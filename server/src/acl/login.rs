@@ -12,8 +12,7 @@ use lictor_types::acl::{
 };
 use lictor_types::{ApiError, Command, Report, Token, duration, viewer};
 
-use super::{TOKEN_LIFETIME_MAX, jwt, kubernetes, oidc};
-use crate::datacenter::ServerDatacenter;
+use super::{Acls, TOKEN_LIFETIME_MAX, jwt, kubernetes, oidc, unseal_method};
 use crate::history::acting_for;
 
 pub(crate) use jwt::KeySets;
@@ -199,18 +198,18 @@ pub(super) fn check_mapped(method: &AuthMethod, selector: &str) -> Result<(), St
     Ok(())
 }
 
-impl ServerDatacenter {
+impl Acls {
     /// Verifies a login with its auth method and creates a token. Leader only.
     pub(crate) async fn log_in(&self, login: &AclLogin) -> Result<Report, ApiError> {
-        self.require_leader()?;
-        let log_denial = |error: &ApiError| self.log_denied_login(None, error);
+        self.cluster.require_leader()?;
+        let log_denial = |error: &ApiError| self.audit_log.log_denied_login(None, error);
         if let Some(kubernetes) = self.logins.kubernetes.as_ref().filter(|_| login.auth_method == viewer::AUTH_METHOD) {
             let namespace = kubernetes.review_viewer(&login.bearer_token).await.inspect_err(log_denial)?;
             let user = format!("a viewer of {namespace}");
             let author = Author::of_login(viewer::AUTH_METHOD, &user, None, origin::current());
             return acting_for(author.clone(), self.viewer_token(&namespace))
                 .await
-                .inspect(|_| self.log_login(&author))
+                .inspect(|_| self.audit_log.log_login(&author))
                 .inspect_err(log_denial);
         }
 
@@ -230,7 +229,7 @@ impl ServerDatacenter {
             let text = format!("ACL not found: auth method {name:?} not found");
             return Err(ApiError::new(lictor_types::error::ErrorKind::Forbidden, text));
         };
-        self.unseal_method(&mut method)?;
+        unseal_method(&self.seal, &mut method)?;
         Ok(method)
     }
 
@@ -252,8 +251,8 @@ impl ServerDatacenter {
         // The token's names are interpolated from external input, so validate them.
         lictor_state::check_acl_row(&set.row)?;
         let author = user.author(method);
-        acting_for(author.clone(), self.carry_out(LeaderTask::Login, Command::AclSet(Box::new(set)))).await?;
-        self.log_login(&author);
+        acting_for(author.clone(), self.writer.carry_out(LeaderTask::Login, Command::AclSet(Box::new(set)))).await?;
+        self.audit_log.log_login(&author);
         self.token_with_secret(&accessor_id)
     }
 
@@ -277,7 +276,7 @@ impl ServerDatacenter {
         self.bound_token(method, outsider).inspect_err(|error| {
             let Outsider { name: user, subject, .. } = outsider;
             tracing::warn!(method = method.name, user, subject, %error, "a verified user gets no token");
-            self.log_denied_login(Some(outsider.author(method)), error);
+            self.audit_log.log_denied_login(Some(outsider.author(method)), error);
         })
     }
 

@@ -6,13 +6,13 @@ use lictor_state::access::LeaderTask;
 use lictor_types::acl::{AclRow, AclSet};
 use lictor_types::{ApiError, Command, Report, Token, viewer};
 
-use crate::datacenter::ServerDatacenter;
+use super::Acls;
 
 /// The logins of one such period share a token, which bounds their number.
 const PERIOD_MILLIS: u64 = 60 * 60 * 1000;
 const LIFETIME: Duration = Duration::from_secs(9 * 60 * 60);
 
-impl ServerDatacenter {
+impl Acls {
     /// Leader only.
     pub(crate) async fn viewer_token(&self, namespace: &str) -> Result<Report, ApiError> {
         let auth_method = viewer::auth_method_of(namespace);
@@ -29,7 +29,7 @@ impl ServerDatacenter {
                 token.auth_method.clone_from(&auth_method);
                 token.expiration_time = Some(super::truncate_to_seconds(self.now().after(LIFETIME)));
             }
-            let created = self.carry_out(LeaderTask::Login, Command::AclSet(Box::new(set))).await;
+            let created = self.writer.carry_out(LeaderTask::Login, Command::AclSet(Box::new(set))).await;
             // A concurrent login may have been first.
             created.or_else(|error| if exists() { Ok(()) } else { Err(error) })?;
         }

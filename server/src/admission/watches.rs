@@ -8,14 +8,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use lictor_config::Extensions;
 use lictor_rpc::limits::blocking_limit::{ELSEWHERE, WATCHES};
 use lictor_runtime::PeerIdentity;
-use lictor_runtime::metrics::{Counter, Metrics};
+use lictor_runtime::metrics::Counter;
 use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, Credential};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
-use crate::datacenter::ServerDatacenter;
+use crate::namespaces::Namespaces;
+use crate::shared::Shared;
 
 /// Memory per allowed watch. A blocking query of a sidecar takes about 10 KiB, and the state needs the rest.
 const BYTES_PER_WATCH: u64 = 24 * 1024;
@@ -35,13 +37,6 @@ tokio::task_local! {
 /// Runs a request that arrived on a connection of `peer`.
 pub(crate) fn on_behalf_of<F: Future>(peer: PeerIdentity, request: F) -> impl Future<Output = F::Output> {
     NODE.scope(if let PeerIdentity::Client { node } = peer { Some(node) } else { None }, request)
-}
-
-/// The open watches and streams.
-pub(crate) struct WatchLimit {
-    counts: Arc<Mutex<Counts>>,
-    over_total: Counter,
-    over_namespace: Counter,
 }
 
 #[derive(Default)]
@@ -65,25 +60,6 @@ pub(crate) struct WatchPermit {
 /// Counts one stream until dropped.
 pub(crate) struct StreamGuard(Arc<Mutex<Counts>>);
 
-impl WatchLimit {
-    pub(super) fn new(metrics: &Metrics) -> Self {
-        let exceeded = |limit| metrics.counter("rpc.rate_limit.exceeded", &[("limit_type", limit)]);
-        Self { counts: Arc::default(), over_total: exceeded("parked"), over_namespace: exceeded("namespace/watches") }
-    }
-}
-
-impl super::Admission {
-    /// Sets the memory that the default limit on watches follows from.
-    pub(crate) fn set_memory_limit(&self, bytes: Option<u64>) {
-        self.watches.counts.lock().memory_bytes = bytes;
-    }
-
-    pub(crate) fn open_stream(&self) -> StreamGuard {
-        self.watches.counts.lock().streams += 1;
-        StreamGuard(Arc::clone(&self.watches.counts))
-    }
-}
-
 /// The limit that a watch would exceed.
 #[derive(Clone, Debug)]
 pub(crate) enum Excess {
@@ -91,13 +67,49 @@ pub(crate) enum Excess {
     Namespace(Arc<str>, usize),
 }
 
-impl ServerDatacenter {
+/// The open watches and streams.
+pub(crate) struct WatchLimit {
+    counts: Arc<Mutex<Counts>>,
+    over_total: Counter,
+    over_namespace: Counter,
+    namespaces: Arc<Namespaces>,
+    extensions: Arc<RwLock<Extensions>>,
+}
+
+impl WatchLimit {
+    pub(crate) fn new(shared: &Shared, namespaces: &Arc<Namespaces>) -> Self {
+        let exceeded =
+            |limit| shared.server_metrics.metrics.counter("rpc.rate_limit.exceeded", &[("limit_type", limit)]);
+
+        Self {
+            counts: Arc::default(),
+            over_total: exceeded("parked"),
+            over_namespace: exceeded("namespace/watches"),
+            namespaces: Arc::clone(namespaces),
+            extensions: Arc::clone(&shared.options.extensions),
+        }
+    }
+
+    /// Sets the memory that the default limit on watches follows from.
+    pub(crate) fn set_memory_limit(&self, bytes: Option<u64>) {
+        self.counts.lock().memory_bytes = bytes;
+    }
+
+    pub(crate) fn open_stream(&self) -> StreamGuard {
+        self.counts.lock().streams += 1;
+        StreamGuard(Arc::clone(&self.counts))
+    }
+
     /// Admits a subscription that arrived on a connection of the agent `node`.
     ///
     /// # Errors
     /// 429: the server or the caller's namespace is at its limit.
-    pub(crate) fn admit_watch(&self, node: Option<&str>, credential: &Credential) -> Result<WatchPermit, ApiError> {
-        self.try_watch(self.namespace_of_watch(node, credential), 1).map_err(|excess| self.reject_watch(&excess))
+    pub(crate) fn admit_subscription(
+        &self,
+        node: Option<&str>,
+        credential: &Credential,
+    ) -> Result<WatchPermit, ApiError> {
+        self.try_watch(self.namespace_of_watch(node, credential), 1).map_err(|excess| self.reject(&excess))
     }
 
     /// Like `admit_watch`, for a blocking query. A failure does not count as a rejection yet.
@@ -108,12 +120,12 @@ impl ServerDatacenter {
 
     /// The connection comes first, because an application can send any token through its sidecar, or none.
     fn namespace_of_watch(&self, node: Option<&str>, credential: &Credential) -> Option<Arc<str>> {
-        node.and_then(|node| self.namespace_of_node(node)).or_else(|| self.namespace_of(credential))
+        node.and_then(|node| self.namespaces.by_node(node)).or_else(|| self.namespaces.by_token(credential))
     }
 
     fn try_watch(&self, namespace: Option<Arc<str>>, weight: usize) -> Result<WatchPermit, Excess> {
-        let mut counts = self.admission.watches.counts.lock();
-        let (total_max, namespace_max) = self.watch_limits(&counts);
+        let mut counts = self.counts.lock();
+        let (total_max, namespace_max) = self.limits(&counts);
         if let Some(namespace) = &namespace
             && counts.namespaces.get(namespace).is_some_and(|count| count + weight > namespace_max * QUERY_WEIGHT)
             && namespace_max < total_max
@@ -128,22 +140,21 @@ impl ServerDatacenter {
         if let Some(namespace) = &namespace {
             *counts.namespaces.entry(Arc::clone(namespace)).or_default() += weight;
         }
-        Ok(WatchPermit { counts: Arc::clone(&self.admission.watches.counts), namespace, weight })
+        Ok(WatchPermit { counts: Arc::clone(&self.counts), namespace, weight })
     }
 
     /// Counts a rejection and returns its error.
-    pub(crate) fn reject_watch(&self, excess: &Excess) -> ApiError {
-        let watches = &self.admission.watches;
+    pub(crate) fn reject(&self, excess: &Excess) -> ApiError {
         let reason = match excess {
             Excess::Total(limit) => {
-                watches.over_total.increment();
+                self.over_total.increment();
                 format!(
                     "reached the limit of {limit} {WATCHES} on this server, with {QUERY_WEIGHT} subscriptions \
                      counting as one (limits.max_watches; by default it follows from the server's memory limit)"
                 )
             }
             Excess::Namespace(namespace, limit) => {
-                watches.over_namespace.increment();
+                self.over_namespace.increment();
                 format!(
                     "the namespace {namespace:?} reached its limit of {limit} {WATCHES} on this server, with \
                      {QUERY_WEIGHT} subscriptions counting as one (limits.namespace.max_watches)"
@@ -154,8 +165,8 @@ impl ServerDatacenter {
     }
 
     /// The limits of the server and of one namespace.
-    fn watch_limits(&self, counts: &Counts) -> (usize, usize) {
-        let settings = self.options.extensions.read();
+    fn limits(&self, counts: &Counts) -> (usize, usize) {
+        let settings = self.extensions.read();
         let derived = || counts.memory_bytes.map_or(DEFAULT_MAX, |it| DERIVED_MIN.max((it / BYTES_PER_WATCH) as usize));
         let total = settings.max_watches.filter(|it| *it > 0).map_or_else(derived, |it| it as usize);
         let namespace = match settings.namespace_limits.max_watches {
@@ -166,9 +177,9 @@ impl ServerDatacenter {
         (total, namespace)
     }
 
-    pub(crate) fn watch_gauges(&self) -> [(&'static str, f64); 6] {
-        let counts = self.admission.watches.counts.lock();
-        let (total_max, namespace_max) = self.watch_limits(&counts);
+    pub(crate) fn gauges(&self) -> [(&'static str, f64); 6] {
+        let counts = self.counts.lock();
+        let (total_max, namespace_max) = self.limits(&counts);
         let load = |weight: usize| weight as f64 / QUERY_WEIGHT as f64;
         [
             ("rpc.watches.load", load(counts.total)),
@@ -208,16 +219,17 @@ mod tests {
     use lictor_rpc::limits::blocking_limit::is_server_full;
 
     use super::*;
+    use crate::datacenter::ServerDatacenter;
 
     /// Opens watches until one is rejected.
     fn fill(datacenter: &ServerDatacenter, namespace: Option<&str>) -> (Vec<WatchPermit>, ApiError) {
-        let watch = || datacenter.try_watch(namespace.map(Arc::from), QUERY_WEIGHT);
+        let watch = || datacenter.watches.try_watch(namespace.map(Arc::from), QUERY_WEIGHT);
         let permits = std::iter::from_fn(|| watch().ok()).collect();
-        (permits, datacenter.reject_watch(&watch().err().unwrap()))
+        (permits, datacenter.watches.reject(&watch().err().unwrap()))
     }
 
     fn gauges(datacenter: &ServerDatacenter) -> [usize; 6] {
-        datacenter.watch_gauges().map(|(_, value)| value as usize)
+        datacenter.watches.gauges().map(|(_, value)| value as usize)
     }
 
     #[tokio::test(start_paused = true)]
@@ -229,11 +241,11 @@ mod tests {
         assert_eq!((shop.len(), error.status(), is_server_full(&error)), (6, 429, true));
         assert!(error.text.contains("\"shop\" reached its limit of 6"), "{error}");
         assert!(error.text.ends_with("(limits.namespace.max_watches)"), "{error}");
-        let ((bank, error), stream) = (fill(datacenter, Some("bank")), datacenter.admission.open_stream());
+        let ((bank, error), stream) = (fill(datacenter, Some("bank")), datacenter.watches.open_stream());
         assert_eq!((bank.len(), is_server_full(&error)), (2, true));
         assert!(error.text.contains("limit of 8") && error.text.contains("(limits.max_watches"), "{error}");
         assert_eq!(gauges(datacenter), [8, 8, 6, 6, 1, 8]);
-        let watches = &datacenter.admission.watches;
+        let watches = &datacenter.watches;
         assert_eq!((watches.over_namespace.total(), watches.over_total.total()), (1, 1));
         drop((shop, bank, stream));
         assert_eq!(gauges(datacenter), [0, 8, 0, 6, 0, 0]);
@@ -250,8 +262,9 @@ mod tests {
         let server = crate::testing::server().await;
         let (datacenter, anonymous) = (&server.datacenter, Credential::anonymous());
         datacenter.options.extensions.write().max_watches = Some(3);
-        let _query = datacenter.admit_blocking_query(&anonymous).unwrap();
-        let subscriptions: Vec<_> = std::iter::from_fn(|| datacenter.admit_watch(None, &anonymous).ok()).collect();
+        let _query = datacenter.watches.admit_blocking_query(&anonymous).unwrap();
+        let subscriptions: Vec<_> =
+            std::iter::from_fn(|| datacenter.watches.admit_subscription(None, &anonymous).ok()).collect();
         assert_eq!((subscriptions.len(), gauges(datacenter)), (16, [3, 3, 0, 3, 0, 17]));
     }
 
@@ -259,7 +272,7 @@ mod tests {
     async fn default_limit_follows_from_memory() {
         let server = crate::testing::server().await;
         for (memory, limit) in [(None, 65_536), (Some(4 << 30), 174_762), (Some(64 << 20), 4_096)] {
-            server.datacenter.admission.set_memory_limit(memory);
+            server.datacenter.watches.set_memory_limit(memory);
             assert_eq!(gauges(&server.datacenter)[1], limit, "{memory:?}");
         }
     }

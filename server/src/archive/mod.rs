@@ -22,17 +22,25 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_identity::SealKey;
+use lictor_runtime::Clock;
 use lictor_runtime::fs::Fs;
+use lictor_state::published::Published;
 use lictor_types::archive::TransferId;
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Operation, Report};
-use lictor_types::{ApiError, Credential, Requirement, Resource};
+use lictor_types::{ApiError, Credential, Requirement, Resource, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-use crate::datacenter::ServerDatacenter;
-use crate::raft::DataDirectory;
+use crate::cluster::Cluster;
+use crate::datacenter::ServerSettings;
+use crate::datacenter::writer::RaftWriter;
+use crate::history::History;
+use crate::permissions::Permissions;
+use crate::raft::{Consensus, DataDirectory};
+use crate::shared::Shared;
 use restore::{Job, Upload};
 use save::Save;
 
@@ -42,6 +50,10 @@ const SAVES_MAX: usize = 4;
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Interval between sweeps for idle transfers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
+
+fn too_many(text: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::TooMany, text)
+}
 
 /// This server's snapshot saves and uploads in progress.
 pub struct Archives {
@@ -54,55 +66,80 @@ pub struct Archives {
     carried: PathBuf,
     /// Notified when a restore has, or may have, replaced the state.
     pub(crate) restored: Notify,
+    cluster: Arc<Cluster>,
+    permissions: Arc<Permissions>,
+    writer: Arc<RaftWriter>,
+    history: Arc<History>,
+    consensus: Consensus,
+    published: Arc<Published>,
+    seal: Arc<SealKey>,
+    clock: Arc<dyn Clock>,
+    settings: Arc<ServerSettings>,
 }
 
 impl Archives {
-    /// Creates an empty set of transfers and the receiver of restore jobs.
-    pub(crate) fn new(directory: &DataDirectory) -> (Self, mpsc::Receiver<Job>) {
-        let (jobs, waiting) = mpsc::channel(1);
+    pub(crate) fn new(
+        shared: &Shared,
+        cluster: &Arc<Cluster>,
+        permissions: &Arc<Permissions>,
+        writer: &Arc<RaftWriter>,
+        history: &Arc<History>,
+        directory: &DataDirectory,
+        jobs: mpsc::Sender<Job>,
+    ) -> Self {
         // Spool next to the Raft snapshots, where leftover `.new` files are removed at startup.
         let [spool, carried] = ["restore.new", "carried.new"].map(|name| directory.snapshots().join(name));
-        let (saves, upload) = (Mutex::default(), Mutex::default());
-        (Self { saves, upload, jobs, fs: directory.fs(), spool, carried, restored: Notify::new() }, waiting)
+
+        Self {
+            saves: Mutex::default(),
+            upload: Mutex::default(),
+            jobs,
+            fs: directory.fs(),
+            spool,
+            carried,
+            restored: Notify::new(),
+            cluster: Arc::clone(cluster),
+            permissions: Arc::clone(permissions),
+            writer: Arc::clone(writer),
+            history: Arc::clone(history),
+            consensus: shared.consensus.clone(),
+            published: Arc::clone(&shared.published),
+            seal: Arc::clone(&shared.seal),
+            clock: Arc::clone(&shared.clock),
+            settings: Arc::clone(&shared.settings),
+        }
     }
-}
 
-fn too_many(text: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorKind::TooMany, text)
-}
+    fn now(&self) -> Timestamp {
+        Timestamp::from(self.clock.now())
+    }
 
-impl ServerDatacenter {
     /// Runs a snapshot save or restore operation. All of them require a management token.
-    pub(crate) async fn archive_operation(
-        &self,
-        credential: &Credential,
-        operation: Operation,
-    ) -> Result<Report, ApiError> {
+    pub(crate) async fn operate(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
         let stale = matches!(&operation, Operation::SnapshotOpen(open) if open.stale);
         match operation {
             // Opening a transfer needs fresh state. The later steps are authorized against the local state.
-            Operation::SnapshotOpen(_) if !stale => self.barrier(lictor_types::Consistency::Consistent).await?,
-            Operation::RestoreOpen(_) => self.fresh().await?,
+            Operation::SnapshotOpen(_) if !stale => self.cluster.barrier(lictor_types::Consistency::Consistent).await?,
+            Operation::RestoreOpen(_) => self.cluster.fresh().await?,
             _ => {}
         }
-        self.require(credential, &[Requirement::write(Resource::Acl, "")])?;
+        self.permissions.require(credential, &[Requirement::write(Resource::Acl, "")])?;
         match operation {
             Operation::SnapshotOpen(open) => self.open_save(open.id).map(Report::SnapshotOpened),
             Operation::SnapshotRead(read) => self.read_save(&read).await.map(Report::SnapshotPiece),
             Operation::RestoreOpen(id) => self.open_restore(id).map(|()| Report::Done),
             Operation::RestoreWrite(write) => self.write_restore(write).await.map(|()| Report::Done),
-            Operation::RestoreFinish(id) => self.finish_restore(id, self.caller(credential)).await,
+            Operation::RestoreFinish(id) => self.finish_restore(id, self.history.caller(credential)).await,
             _ => Err(ApiError::failed("not a snapshot operation")),
         }
     }
 }
 
 /// Aborts idle transfers.
-pub(crate) async fn sweep(datacenter: Arc<ServerDatacenter>) {
+pub(crate) async fn sweep(archives: Arc<Archives>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let now = Instant::now();
-        let archives = &datacenter.archives;
         // A locked save is being read right now.
         archives.saves.lock().retain(|_, save| save.try_lock().map_or(true, |save| now - save.used < IDLE_MAX));
         drop(archives.upload.lock().take_if(|upload| upload.is_idle(now)));

@@ -19,8 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use super::consul::{self, Carried, Tally};
 use super::container::{self, ArchiveError, Meta, Origin};
-use super::{IDLE_MAX, too_many};
-use crate::datacenter::ServerDatacenter;
+use super::{Archives, IDLE_MAX, too_many};
 
 /// Bytes of the largest archive.
 const ARCHIVE_BYTES_MAX: u64 = 16 * 1024 * 1024 * 1024;
@@ -132,11 +131,10 @@ fn lost() -> ApiError {
     )
 }
 
-impl ServerDatacenter {
+impl Archives {
     pub(super) fn open_restore(&self, id: TransferId) -> Result<(), ApiError> {
-        self.require_leader()?;
-        let archives = &self.archives;
-        let mut upload = archives.upload.lock();
+        self.cluster.require_leader()?;
+        let mut upload = self.upload.lock();
         let now = Instant::now();
         let over = |upload: &Upload| upload.progress.as_ref().is_some_and(|it| it.borrow().is_some());
         match &*upload {
@@ -148,16 +146,16 @@ impl ServerDatacenter {
         }
         // Drop the previous upload first, because that removes the spool file.
         *upload = None;
-        let file = archives.fs.open(&archives.spool, Open::Empty);
+        let file = self.fs.open(&self.spool, Open::Empty);
         let file = file.map_err(|error| ApiError::failed(format!("cannot spool the snapshot: {error}")))?;
-        let spool = Spool { fs: Arc::clone(&archives.fs), path: archives.spool.clone(), file, bytes: 0 };
+        let spool = Spool { fs: Arc::clone(&self.fs), path: self.spool.clone(), file, bytes: 0 };
         *upload = Some(Upload { id, spool, next: 0, used: now, progress: None });
         Ok(())
     }
 
     pub(super) async fn write_restore(&self, write: RestoreWrite) -> Result<(), ApiError> {
         let (file, at) = {
-            let mut upload = self.archives.upload.lock();
+            let mut upload = self.upload.lock();
             let upload = upload.as_mut().filter(|upload| upload.id == write.id && upload.progress.is_none());
             let upload = upload.ok_or_else(no_such)?;
             upload.used = Instant::now();
@@ -180,7 +178,7 @@ impl ServerDatacenter {
             .map_err(io::Error::other)
             .and_then(|written| written)
             .map_err(|error| ApiError::failed(format!("cannot spool the snapshot: {error}; {UNCHANGED}")))?;
-        if let Some(upload) = self.archives.upload.lock().as_mut().filter(|upload| upload.id == write.id) {
+        if let Some(upload) = self.upload.lock().as_mut().filter(|upload| upload.id == write.id) {
             upload.wrote(write.piece, at + bytes);
         }
         Ok(())
@@ -188,7 +186,7 @@ impl ServerDatacenter {
 
     pub(super) async fn finish_restore(&self, id: TransferId, author: Author) -> Result<Report, ApiError> {
         let mut progress = {
-            let mut upload = self.archives.upload.lock();
+            let mut upload = self.upload.lock();
             let upload = upload.as_mut().filter(|upload| upload.id == id).ok_or_else(lost)?;
             upload.used = Instant::now();
             match &upload.progress {
@@ -196,7 +194,7 @@ impl ServerDatacenter {
                 None => {
                     let (done, progress) = watch::channel(None);
                     let job = Job { id, author, file: Arc::clone(&upload.spool.file), done };
-                    self.archives.jobs.try_send(job).map_err(|_| too_many("another snapshot is being restored"))?;
+                    self.jobs.try_send(job).map_err(|_| too_many("another snapshot is being restored"))?;
                     upload.progress.insert(progress).clone()
                 }
             }
@@ -236,7 +234,7 @@ impl ServerDatacenter {
     /// Converts a Consul snapshot to a Lictor archive. The resulting state is held in memory once.
     async fn carry_over(&self, job: &Job) -> Result<(Spool, Tally), ArchiveError> {
         let (from, seal) = (Spooled { file: Arc::clone(&job.file), at: 0 }, Arc::clone(&self.seal));
-        let (fs, path) = (Arc::clone(&self.archives.fs), self.archives.carried.clone());
+        let (fs, path) = (Arc::clone(&self.fs), self.carried.clone());
         let (published, datacenter) = (Arc::clone(&self.published), self.settings.datacenter.clone());
         let carried = tokio::task::spawn_blocking(move || {
             let Carried { contents, store, tally } = consul::read(from, published.load().for_import(), &seal)?;
@@ -289,7 +287,7 @@ impl ServerDatacenter {
                 let (bytes, continues) = (bytes.to_vec(), pieces.peek().is_some());
                 let part = RestorePart { id, sequence, bytes, continues };
                 // Make the error non-retryable, so that a retry cannot resume midway.
-                let written = self.carry_out(LeaderTask::Restore, Command::RestorePart(part)).await;
+                let written = self.writer.carry_out(LeaderTask::Restore, Command::RestorePart(part)).await;
                 written.map_err(|error| ApiError::failed(format!("{error}; {UNCHANGED}")))?;
                 sequence += 1;
             }
@@ -301,7 +299,7 @@ impl ServerDatacenter {
             Err(error) => return Err(ApiError::failed(format!("the snapshot could not be read: {error}"))),
         }
         let commit = Command::RestoreCommit(RestoreCommit { id, parts: sequence });
-        let outcome = self.write_as(LeaderTask::Restore, commit).await.map_err(|error| {
+        let outcome = self.writer.write_as(LeaderTask::Restore, commit).await.map_err(|error| {
             let unknown = error.kind == ErrorKind::Uncertain;
             let what = if unknown { "it may or may not have taken effect, but never in part" } else { UNCHANGED };
             ApiError::failed(format!("{error}; {what}"))
@@ -314,9 +312,9 @@ impl ServerDatacenter {
 }
 
 /// Runs restore jobs one at a time.
-pub(crate) async fn run(datacenter: Arc<ServerDatacenter>, mut jobs: mpsc::Receiver<Job>) {
+pub(crate) async fn run(archives: Arc<Archives>, mut jobs: mpsc::Receiver<Job>) {
     while let Some(job) = jobs.recv().await {
-        let restored = crate::history::acting_for(job.author.clone(), datacenter.restore(&job)).await;
+        let restored = crate::history::acting_for(job.author.clone(), archives.restore(&job)).await;
         match &restored {
             Ok(Restored { index, notes }) => {
                 tracing::info!(%index, "a snapshot was restored");
@@ -325,13 +323,13 @@ pub(crate) async fn run(datacenter: Arc<ServerDatacenter>, mut jobs: mpsc::Recei
             Err(error) => {
                 tracing::warn!(%error, "snapshot restore failed");
                 // Staged parts use memory on every server. If the abort finds no leader, they expire by age.
-                if let Err(error) = datacenter.write_as(LeaderTask::Restore, Command::RestoreAbort(job.id)).await {
+                if let Err(error) = archives.writer.write_as(LeaderTask::Restore, Command::RestoreAbort(job.id)).await {
                     tracing::debug!(%error, "failed to abort the restore; its staged parts will expire");
                 }
             }
         }
         // A restore that timed out may still have been committed.
-        datacenter.archives.restored.notify_one();
+        archives.restored.notify_one();
         job.done.send_replace(Some(restored));
     }
 }

@@ -12,8 +12,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, timeout};
 
 use super::container::{self, Meta, Origin};
-use super::{SAVES_MAX, too_many};
-use crate::datacenter::ServerDatacenter;
+use super::{Archives, SAVES_MAX, too_many};
 
 /// The number of pieces buffered ahead of the reader.
 const PREFETCHED_PIECES: usize = 2;
@@ -66,9 +65,9 @@ impl Write for Pieces {
     }
 }
 
-impl ServerDatacenter {
+impl Archives {
     pub(super) fn open_save(&self, id: TransferId) -> Result<SnapshotOpened, ApiError> {
-        let mut saves = self.archives.saves.lock();
+        let mut saves = self.saves.lock();
         if let Some(open) = saves.get(&id) {
             // A retry after a lost response.
             return open
@@ -85,7 +84,7 @@ impl ServerDatacenter {
         let opened = SnapshotOpened {
             index: store.index(),
             last_contact_millis: self.consensus.last_contact().as_millis() as u64,
-            known_leader: self.is_led(),
+            known_leader: self.cluster.is_led(),
         };
         let meta = Meta {
             version: 1,
@@ -115,7 +114,7 @@ impl ServerDatacenter {
     }
 
     pub(super) async fn read_save(&self, read: &SnapshotRead) -> Result<SnapshotPiece, ApiError> {
-        let save = self.archives.saves.lock().get(&read.id).cloned();
+        let save = self.saves.lock().get(&read.id).cloned();
         let unknown = "this server does not know of the snapshot that is being read: it restarted, or the download was idle \
              for too long; save it again";
         let save = save.ok_or_else(|| ApiError::failed(unknown))?;

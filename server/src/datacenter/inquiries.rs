@@ -1,6 +1,11 @@
 //! Serves extended queries, under the consistency modes and limits of other reads.
 
-use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedQuery, ExtendedRead, InquiryResponse};
+use std::time::Duration;
+
+use lictor_peering::PeeringStatus;
+use lictor_rpc::extension::{
+    self, ExtendedAnswer, ExtendedCommand, ExtendedOutcome, ExtendedQuery, ExtendedRead, InquiryResponse,
+};
 use lictor_rpc::limits::{fair_queue, offload};
 use lictor_state::watches::Watch;
 use lictor_types::{Access, ApiError, Consistency, Credential, Query, QueryOptions, Requirement, Resource};
@@ -8,6 +13,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::ServerDatacenter;
 use super::reads::WATCH_DELAY;
+
+/// How long a read of peerings waits for the leader's view of their streams.
+const STATUS_LIMIT: Duration = Duration::from_millis(500);
 
 impl ServerDatacenter {
     pub(crate) async fn inquire_here(
@@ -29,17 +37,17 @@ impl ServerDatacenter {
             });
             return Err(if is_used { ApiError::no_leader() } else { extension::unsupported() });
         }
-        Box::pin(self.barrier(options.consistency)).await?;
-        self.wait_for_setup().await;
+        Box::pin(self.cluster.barrier(options.consistency)).await?;
+        self.cluster.wait_for_setup().await;
         fair_queue::take().await?;
         let read = self.await_result(credential, &query, options).await;
-        let mut read = read.inspect_err(|error| self.log_denial(credential, "read", error))?;
+        let mut read = read.inspect_err(|error| self.audit_log.log_denial(credential, "read", error))?;
         if let ExtendedAnswer::Peerings(statuses) = &mut read.answer {
             fair_queue::give_back();
             Box::pin(self.add_stream_statuses(statuses)).await;
         }
         read.last_contact_millis = self.consensus.last_contact().as_millis() as u64;
-        read.known_leader = self.is_led();
+        read.known_leader = self.cluster.is_led();
         Ok(read)
     }
 
@@ -54,7 +62,7 @@ impl ServerDatacenter {
             if matches!(&**query, Query::Selected(it) if lictor_filter::may_be_slow(&it.filter)));
         let evaluate = || Box::pin(offload::run(is_slow, || self.evaluate(credential, query)));
         let Some(block) = options.block.filter(|block| block.after.0 > 0) else { return evaluate().await? };
-        let permit = self.admit_blocking_query(credential);
+        let permit = self.watches.admit_blocking_query(credential);
         let begun = Instant::now();
         let deadline = begun + block.wait();
         let mut watch = self.watch_of(query)?;
@@ -67,7 +75,7 @@ impl ServerDatacenter {
             }
             drop(read);
             fair_queue::give_back();
-            permit.as_ref().map_err(|excess| self.reject_watch(excess))?;
+            permit.as_ref().map_err(|excess| self.watches.reject(excess))?;
             let _either = timeout_at(deadline, watch.changed()).await;
             sleep_until(deadline.min(begun + WATCH_DELAY)).await;
             fair_queue::resume().await?;
@@ -88,10 +96,10 @@ impl ServerDatacenter {
     fn evaluate(&self, credential: &Credential, query: &ExtendedQuery) -> InquiryResponse {
         self.server_metrics.queries.increment();
         let store = self.published.load();
-        let rules = self.rules(credential)?;
+        let rules = self.permissions.rules(credential)?;
         match query {
             ExtendedQuery::Peerings(name) => {
-                self.require_peering(&rules, Access::Read)?;
+                self.peerings.require_access(&rules, Access::Read)?;
                 let (index, statuses) = store.peering_statuses(name.as_deref());
                 Ok(ExtendedRead::new(index, ExtendedAnswer::Peerings(statuses)))
             }
@@ -117,7 +125,7 @@ impl ServerDatacenter {
             }
             ExtendedQuery::Issuer => {
                 rules.require(&Requirement::read(Resource::Operator, ""))?;
-                Ok(ExtendedRead::new(store.issuer_index(), ExtendedAnswer::Issuer(self.issuer_status(&store)?)))
+                Ok(ExtendedRead::new(store.issuer_index(), ExtendedAnswer::Issuer(self.issuers.status(&store)?)))
             }
             ExtendedQuery::WrittenCaConfig => {
                 rules.require(&Requirement::read(Resource::Operator, ""))?;
@@ -125,17 +133,32 @@ impl ServerDatacenter {
                 Ok(ExtendedRead::new(store.index(), ExtendedAnswer::WrittenCaConfig(config)))
             }
             ExtendedQuery::Changes(query) => {
-                let mut page = store.changes(query, Some(&rules), self.grants_peering(&rules, Access::Read));
-                page.recording &= self.is_history_enabled();
+                let mut page = store.changes(query, Some(&rules), self.peerings.grants_access(&rules, Access::Read));
+                page.recording &= self.history.is_enabled();
                 Ok(ExtendedRead::new(store.index(), ExtendedAnswer::Changes(page)))
             }
             ExtendedQuery::GatewayRoutes => {
                 crate::peering::require_gateway(&rules)?;
-                let gateways = store.peering_gateways(self.peers_through_gateways());
+                let gateways = store.peering_gateways(self.peerings.peers_through_gateways());
                 let (index, routes) = store.gateway_routes(gateways.and(self.peerings.port()));
                 Ok(ExtendedRead::new(index, ExtendedAnswer::GatewayRoutes(routes)))
             }
             _ => Err(extension::unsupported()),
+        }
+    }
+
+    /// Leaves the statuses as they are if the leader does not respond.
+    async fn add_stream_statuses(&self, statuses: &mut [PeeringStatus]) {
+        if statuses.is_empty() {
+            return;
+        }
+        let deadline = Instant::now() + STATUS_LIMIT;
+        let response =
+            self.execute_at_leader(&Credential::anonymous(), ExtendedCommand::PeeringStreams, deadline).await;
+        if let Ok(ExtendedOutcome::PeeringStreams(mut streams)) = response {
+            for status in statuses {
+                status.stream = streams.remove(&status.peering.name).unwrap_or_default();
+            }
         }
     }
 }

@@ -125,7 +125,7 @@ impl ServerDatacenter {
         let result = tokio::select! {
             biased;
             result = self.peers.keepalives(&leader.address, batch, self.settings.hold) => result,
-            () = self.replaced(&leader) => return Some(Err(ApiError::no_leader())),
+            () = self.cluster.replaced(&leader) => return Some(Err(ApiError::no_leader())),
         };
         match result {
             Ok(response) => Some(response),
@@ -144,7 +144,7 @@ impl ServerDatacenter {
             return Err(ApiError::permission_denied("only servers may forward keepalives"));
         }
         self.server_metrics.requests.increment();
-        self.require_leader()?;
+        self.cluster.require_leader()?;
         let mut response = BatchReport::default();
         for bytes in &batch.keepalives {
             let result = match encoding::decode::<Keepalive>(bytes) {
@@ -153,7 +153,7 @@ impl ServerDatacenter {
             };
             response.rejections.push(result.map(|report| response.report = Some(report)).err());
         }
-        if self.servers().iter().any(|server| server.id == batch.server) {
+        if self.cluster.servers().iter().any(|server| server.id == batch.server) {
             self.sidecars.record_server(batch.server, batch.sidecars);
         }
         response.sidecars = self.sidecars.counts(self.consensus.id().to_string());

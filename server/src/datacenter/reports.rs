@@ -78,7 +78,7 @@ impl ServerDatacenter {
     }
 
     fn take_receipt(&self, receipt: Receipt) {
-        self.heard.set_servers(self.servers(), receipt.members);
+        self.heard.set_servers(self.cluster.servers(), receipt.members);
         self.sidecars.set_interval_extension(self.heard.interval_extension());
         if receipt.is_any_busy {
             self.sidecars.defer_levelling();

@@ -165,7 +165,7 @@ impl Sidecars {
 impl ServerDatacenter {
     /// Completes once each sidecar was advised to move. Each stays until another server admits it.
     pub(crate) async fn hand_over_sidecars(&self) {
-        let has_targets = || self.is_led() && !self.sidecars.table().others.is_empty();
+        let has_targets = || self.cluster.is_led() && !self.sidecars.table().others.is_empty();
         while self.sidecars.count() > 0 && has_targets() {
             self.sidecars.table().is_stopping = true;
             tokio::time::sleep(SCAN_INTERVAL).await;
@@ -175,7 +175,7 @@ impl ServerDatacenter {
     /// The address of the server to which the sidecar `node` should move, if any.
     pub(crate) fn move_target(&self, node: &str) -> Option<String> {
         let id = self.sidecars.send_away(&node.parse().ok()?)?;
-        let server = self.servers().into_iter().find(|server| server.id == id)?;
+        let server = self.cluster.servers().into_iter().find(|server| server.id == id)?;
         self.server_metrics.sidecars_moved.increment();
         Some(server.address)
     }

@@ -1,23 +1,25 @@
 //! What the history shows of values that the state cannot read: sealed settings and certificates.
 
 use data_encoding::HEXLOWER;
+use lictor_identity::SealKey;
 use lictor_identity::mesh_ca::issuance_of;
 use lictor_state::{Unreadable, View};
 use lictor_types::acl::{AuthMethod, method_config};
 use serde_json::{Map, Value, json};
 
-use crate::datacenter::ServerDatacenter;
+use crate::acl::unseal_method;
+use crate::leader::ca::issuer::unsealed_vault;
 
 /// The keys of an auth method that hold a secret.
 const SECRET_KEYS: [&str; 3] = ["OIDCClientAssertion", "OIDCClientSecret", "ServiceAccountJWT"];
 
 /// `None` leaves the value hidden.
-pub(super) fn view(datacenter: &ServerDatacenter, value: Unreadable<'_>) -> Option<View> {
+pub(super) fn view(seal: &SealKey, value: Unreadable<'_>) -> Option<View> {
     let mut hidden = Map::new();
     let shown = match value {
         Unreadable::MethodConfig(sealed) => {
             let mut method = AuthMethod { sealed_config: sealed.to_vec(), ..AuthMethod::default() };
-            datacenter.unseal_method(&mut method).ok()?;
+            unseal_method(seal, &mut method).ok()?;
 
             let mut shown = Map::new();
             for (key, value) in method.config.iter() {
@@ -27,7 +29,7 @@ pub(super) fn view(datacenter: &ServerDatacenter, value: Unreadable<'_>) -> Opti
             shown.into()
         }
         Unreadable::VaultConfig(sealed) => {
-            let config = datacenter.unsealed_vault(sealed).ok()?;
+            let config = unsealed_vault(seal, sealed).ok()?;
             let public = config.clone().without_secrets();
 
             let mut params = config.auth_method.map(|auth| auth.params).unwrap_or_default();
@@ -43,8 +45,7 @@ pub(super) fn view(datacenter: &ServerDatacenter, value: Unreadable<'_>) -> Opti
     };
 
     // The log entry is not sealed, so it gets only a keyed digest of each secret.
-    let digest =
-        |secret: &Value| HEXLOWER.encode(&datacenter.seal.token_lookup(&json!(["history", secret]).to_string()));
+    let digest = |secret: &Value| HEXLOWER.encode(&seal.token_lookup(&json!(["history", secret]).to_string()));
     let hidden = hidden.iter().filter(|(_, secret)| !secret.is_null() && *secret != "");
     Some(View::new(value, &shown, hidden.map(|(key, secret)| (key.clone(), digest(secret))).collect()))
 }

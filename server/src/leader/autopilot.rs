@@ -180,7 +180,7 @@ pub(crate) fn state(datacenter: &ServerDatacenter) -> AutopilotState {
 pub(crate) fn peers(datacenter: &ServerDatacenter) -> RaftPeers {
     let (members, status) = (datacenter.consensus.membership(), datacenter.consensus.status());
     let own = datacenter.consensus.id();
-    let leader = datacenter.known_leader().map(|leader| leader.id);
+    let leader = datacenter.cluster.known_leader().map(|leader| leader.id);
     let servers = all(&members)
         .filter_map(|(server, voter)| {
             let last_index =

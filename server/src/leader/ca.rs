@@ -20,7 +20,7 @@
 //! - The intermediate keeps signing while the primary datacenter is unreachable.
 
 mod custom_root;
-mod issuer;
+pub(crate) mod issuer;
 mod issuer_renewal;
 mod vault;
 pub(crate) mod written_config;
@@ -137,7 +137,7 @@ pub(crate) fn shape(settings: &CaSettings) -> CaShape {
 }
 
 async fn look(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
-    datacenter.fresh().await?;
+    datacenter.cluster.fresh().await?;
     let store = datacenter.published.load();
     let Some(record) = store.authority() else { return Ok(()) };
     if datacenter.settings.primary.is_some() && record.sealed_root_key.is_empty() {
@@ -185,7 +185,12 @@ async fn replace(
 ) -> Result<(), ApiError> {
     let (root, not_after) = (next.root.id.clone(), next.root.not_after.clone());
     let replacement = replacement(datacenter, present, next, others);
-    match datacenter.write_as(LeaderTask::Authority, Command::AuthorityReplace(Box::new(replacement))).await?.effect {
+    match datacenter
+        .writer
+        .write_as(LeaderTask::Authority, Command::AuthorityReplace(Box::new(replacement)))
+        .await?
+        .effect
+    {
         Effect::Refused(error) => return Err(error),
         Effect::Applied => tracing::info!(root, not_after, "the mesh CA has changed"),
         Effect::NotApplied | Effect::Transaction(_) | Effect::Unassigned(_) => {}
@@ -228,7 +233,7 @@ pub(crate) async fn follow_primary(
     primary: &dyn Datacenter,
     credential: &Credential,
 ) -> Result<(), ApiError> {
-    datacenter.fresh().await?;
+    datacenter.cluster.fresh().await?;
     let record = stored_ca(&datacenter.published.load())?.clone();
     let Answer::CaRoots(Some(theirs)) = primary.read(credential, Query::CaRoots, QueryOptions::default()).await?.answer
     else {

@@ -73,7 +73,7 @@ pub(crate) async fn write(datacenter: &ServerDatacenter) {
         if updates.is_empty() {
             continue;
         }
-        if let Err(error) = datacenter.write_as(LeaderTask::Reconcile, Command::CoordinatesSet(updates)).await {
+        if let Err(error) = datacenter.writer.write_as(LeaderTask::Reconcile, Command::CoordinatesSet(updates)).await {
             tracing::debug!(%error, "failed to write coordinates; agents will resend them");
         }
     }

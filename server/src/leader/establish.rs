@@ -66,20 +66,20 @@ async fn establish(
     founding: &Founding,
     config_entries: &[Command],
 ) -> Result<(), ApiError> {
-    datacenter.fresh().await?;
+    datacenter.cluster.fresh().await?;
     if datacenter.published.load().cluster().is_none() {
         // So a new datacenter records its first change.
-        datacenter.check_history_support().await;
+        datacenter.history.check_support().await;
         let identity =
             ClusterIdentity { cluster_id: datacenter.rng.uuid(), seal_key_id: datacenter.seal.id().to_owned() };
-        datacenter.carry_out(LeaderTask::Initialize, Command::ClusterInitialize(identity)).await?;
+        datacenter.writer.carry_out(LeaderTask::Initialize, Command::ClusterInitialize(identity)).await?;
     }
     if datacenter.published.load().authority().is_none() {
         let record = match &founding.mesh_authority {
             Some(made) => made.clone(),
             None => ca::first(datacenter, founding.mesh_settings.clone())?,
         };
-        datacenter.carry_out(LeaderTask::Initialize, Command::AuthorityInitialize(Box::new(record))).await?;
+        datacenter.writer.carry_out(LeaderTask::Initialize, Command::AuthorityInitialize(Box::new(record))).await?;
     }
     raft_peers::establish(datacenter).await?;
     let is_primary = datacenter.settings.primary.is_none();
@@ -96,10 +96,10 @@ async fn establish(
             };
             // Use the regular ACL write, because replication to secondaries watches its index.
             let set = AclSet { row: AclRow::Token(Box::new(token)), create: true, lifetime_nanos: None };
-            datacenter.carry_out(LeaderTask::Initialize, Command::AclSet(Box::new(set))).await?;
+            datacenter.writer.carry_out(LeaderTask::Initialize, Command::AclSet(Box::new(set))).await?;
         }
     }
-    if !datacenter.is_set_up() {
+    if !datacenter.cluster.is_set_up() {
         initial_tokens::create(datacenter).await?;
     }
     if let Some(secret) = &founding.loopback_join_token {
@@ -112,7 +112,7 @@ async fn establish(
         };
         // Older servers stored this token without services.
         if datacenter.published.load().join_token(&token.lookup) != Some(&token) {
-            datacenter.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(token)).await?;
+            datacenter.writer.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(token)).await?;
         }
     }
     // A cluster that ran with `insecure` must not keep accepting the public join token.
@@ -121,14 +121,14 @@ async fn establish(
             datacenter.published.load().join_token(&datacenter.seal.token_lookup(well_known::JOIN_TOKEN)).cloned();
         if let Some(token) = public {
             let ended = JoinToken { expiration_time: Timestamp::default(), ..token };
-            datacenter.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(ended)).await?;
+            datacenter.writer.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(ended)).await?;
         }
     }
     if is_primary {
         write_config_entries(datacenter, config_entries).await?;
     }
     // Last, because requests wait for this token as the sign that the setup is complete.
-    if datacenter.is_set_up() { Ok(()) } else { create_anonymous_token(datacenter).await }
+    if datacenter.cluster.is_set_up() { Ok(()) } else { create_anonymous_token(datacenter).await }
 }
 
 async fn create_anonymous_token(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
@@ -140,7 +140,7 @@ async fn create_anonymous_token(datacenter: &ServerDatacenter) -> Result<(), Api
         create_time: datacenter.now(),
         ..Token::default()
     };
-    datacenter.carry_out(LeaderTask::Initialize, Command::TokenSet(Box::new(token))).await
+    datacenter.writer.carry_out(LeaderTask::Initialize, Command::TokenSet(Box::new(token))).await
 }
 
 /// Creates missing config entries. One that conflicts with the state is logged and skipped.
@@ -149,7 +149,7 @@ async fn write_config_entries(datacenter: &ServerDatacenter, entries: &[Command]
         if datacenter.published.load().has_config_entry_of(set) {
             continue;
         }
-        if let Effect::Refused(error) = datacenter.write_as(LeaderTask::Initialize, set.clone()).await?.effect {
+        if let Effect::Refused(error) = datacenter.writer.write_as(LeaderTask::Initialize, set.clone()).await?.effect {
             let (kind, name) = match set {
                 Command::ConfigEntrySet(it) => (it.entry.kind.as_str(), &it.entry.name),
                 Command::IntentionsSet(it) => (ServiceIntentions::KIND, &it.entry.name),
@@ -181,10 +181,10 @@ mod tests {
         let lookup = datacenter.seal.token_lookup("shared");
         let older =
             JoinToken { lookup, services: Vec::new(), reusable: true, expiration_time: Timestamp::NEVER, node: None };
-        datacenter.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(older)).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(older)).await.unwrap();
         let founding = Founding { loopback_join_token: Some("shared".into()), ..Founding::default() };
         establish(datacenter, &founding, &[]).await.unwrap();
-        datacenter.fresh().await.unwrap();
+        datacenter.cluster.fresh().await.unwrap();
         assert!(datacenter.published.load().join_token(&lookup).unwrap().gives("web"));
     }
 
@@ -210,7 +210,7 @@ mod tests {
         for secret in [Some(well_known::JOIN_TOKEN), None] {
             let founding = Founding { loopback_join_token: secret.map(str::to_owned), ..Founding::default() };
             establish(datacenter, &founding, &[]).await.unwrap();
-            datacenter.fresh().await.unwrap();
+            datacenter.cluster.fresh().await.unwrap();
             let until = datacenter.published.load().join_token(&lookup).map(|token| token.expiration_time);
             assert_eq!(until.is_some_and(|until| until > datacenter.now()), secret.is_some());
         }

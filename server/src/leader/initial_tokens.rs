@@ -40,7 +40,7 @@ pub(super) async fn create(datacenter: &ServerDatacenter) -> Result<(), ApiError
             expiration_time: datacenter.now().after(JOIN_TOKEN_LIFETIME),
             node: Some(node.clone()),
         };
-        datacenter.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(token)).await?;
+        datacenter.writer.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(token)).await?;
     }
     Ok(())
 }
@@ -60,5 +60,5 @@ async fn create_acl_token(datacenter: &ServerDatacenter, secret: &Credential, to
     }));
     read_row(&datacenter.seal, &mut row)?;
     let set = AclSet { row, create: true, lifetime_nanos: None };
-    datacenter.carry_out(LeaderTask::Initialize, Command::AclSet(Box::new(set))).await
+    datacenter.writer.carry_out(LeaderTask::Initialize, Command::AclSet(Box::new(set))).await
 }

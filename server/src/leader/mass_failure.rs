@@ -48,8 +48,8 @@ impl CheckHistory {
 impl ServerDatacenter {
     /// Counts an expired TTL check of `service` and returns whether its agent should hold back the result.
     pub(crate) fn count_expiry(&self, credential: &Credential, service: &ServiceName) -> Result<bool, ApiError> {
-        self.require_leader()?;
-        self.require(credential, &[Requirement::write(Resource::Service, service.as_str())])?;
+        self.cluster.require_leader()?;
+        self.permissions.require(credential, &[Requirement::write(Resource::Service, service.as_str())])?;
         let instances = self.published.load().instance_count(&service.key());
         // Keep no state for services that are unknown or too small for a mass failure.
         if !Expiries::is_mass(instances, instances) {

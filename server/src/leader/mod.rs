@@ -1,7 +1,6 @@
 //! The leader tasks, which run while this server is the leader.
 //!
 //! - `establish`: creates the cluster id, the mesh CA and the management token.
-//! - `setup`: holds requests back until `establish` has done so.
 //! - `ca`: rotates the mesh CA.
 //! - `coordinates`: writes network coordinates in batches.
 //! - `state_hash`: detects state divergence between servers.
@@ -26,7 +25,6 @@ mod mass_failure;
 pub mod members;
 pub mod raft_peers;
 pub mod sessions;
-mod setup;
 pub mod state_hash;
 mod voters;
 
@@ -96,6 +94,7 @@ fn start_leader_tasks(datacenter: &Arc<ServerDatacenter>, founding: &Arc<Foundin
     let here = Arc::clone(datacenter);
     leader_tasks.spawn(async move { replication::run(&here).await });
     let here = Arc::clone(datacenter);
-    leader_tasks.spawn(async move { crate::history::begin(&here).await });
-    leader_tasks.spawn(crate::peering::links::run(Arc::clone(datacenter), leader_tasks.clone()));
+    leader_tasks.spawn(async move { here.history.begin(&here.writer).await });
+    let peerings = Arc::clone(&datacenter.peerings);
+    leader_tasks.spawn(crate::peering::links::run(peerings, datacenter.clone(), leader_tasks.clone()));
 }

@@ -50,7 +50,7 @@ pub(crate) async fn run(datacenter: &ServerDatacenter) {
 pub(crate) async fn establish(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
     if datacenter.published.load().autopilot().is_none() {
         let set = AutopilotSet { config: datacenter.settings.autopilot.clone(), cas: Some(Index(0)) };
-        datacenter.write_as(LeaderTask::Initialize, Command::AutopilotSet(set)).await?;
+        datacenter.writer.write_as(LeaderTask::Initialize, Command::AutopilotSet(set)).await?;
     }
     Ok(())
 }
@@ -72,7 +72,7 @@ async fn review(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
         tracing::info!(name = member.server.name, address = member.server.address, "updating a server's Raft address");
         return datacenter.consensus.relocate(member).await.map_err(raft_address::refuse);
     }
-    if let Some(twin) = twin(&members, |it| datacenter.responds(it)) {
+    if let Some(twin) = twin(&members, |it| datacenter.raft_operations.responds(it)) {
         let name = &twin.server.name;
         tracing::warn!(name, id = %twin.id, "removing a server from Raft: a voter with the same name is alive");
         return datacenter.consensus.remove(twin.id).await.map_err(raft_address::refuse);
@@ -173,7 +173,7 @@ async fn replace(
     tracing::info!(name = new.server.name, old = %old.id, new = %new.id, "replacing a voter whose data directory is new");
     let voters = members.voters.iter().map(|it| it.id).filter(|id| *id != old.id).chain([new.id]).collect();
     datacenter.consensus.change_voters(voters, FormerVoters::Leave).await.map_err(raft_address::refuse)?;
-    datacenter.write_as(LeaderTask::Membership, Command::ServerRemoved(old.id.to_string())).await?;
+    datacenter.writer.write_as(LeaderTask::Membership, Command::ServerRemoved(old.id.to_string())).await?;
     Ok(())
 }
 

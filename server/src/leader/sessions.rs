@@ -24,7 +24,8 @@ use lictor_types::{ApiError, Command, Credential, Index, Query, Requirement, Res
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::datacenter::{ServerDatacenter, refuse_read};
+use crate::cluster::refuse_read;
+use crate::datacenter::ServerDatacenter;
 
 /// The maximum number of sessions that one command expires.
 const EXPIRED_AT_ONCE: usize = 256;
@@ -182,14 +183,16 @@ pub(crate) async fn forget_lock_delays(datacenter: &ServerDatacenter) {
     if Bug::LockDelaysLostOnFailover.is_injected() {
         let nothing = Authorized::system(LeaderTask::ExpireSessions, Command::SessionsExpire(Vec::new()));
         let beyond = datacenter.published.load().leader_time().after(LOCK_DELAY_MAX);
-        let id = datacenter.new_request_id();
-        let _either = datacenter.propose_at(id, nothing, beyond).await;
+        let id = datacenter.writer.new_request_id();
+        let _either = datacenter.writer.propose_at(id, nothing, beyond).await;
     }
 }
 
 async fn end(datacenter: &ServerDatacenter, ids: Vec<String>) {
     tracing::info!(sessions = ids.len(), first = ids.first(), "expiring sessions that were not renewed");
-    if let Err(error) = datacenter.write_as(LeaderTask::ExpireSessions, Command::SessionsExpire(ids.clone())).await {
+    if let Err(error) =
+        datacenter.writer.write_as(LeaderTask::ExpireSessions, Command::SessionsExpire(ids.clone())).await
+    {
         tracing::warn!(%error, "failed to expire sessions; retrying");
         let mut timers = datacenter.sessions.timers.lock();
         // They stay marked as expiring, so that they cannot be renewed before the retry.
@@ -205,10 +208,10 @@ impl ServerDatacenter {
         // A deposed leader could report sessions that have already expired.
         self.consensus.lease_read().await.map_err(refuse_read)?;
         // A newer leader may have confirmed the read, and it owns the timers now.
-        self.require_leader()?;
+        self.cluster.require_leader()?;
         let store = self.published.load();
         let Some(session) = store.session(id) else { return Ok(Report::Session(None)) };
-        self.rules(credential)?.require(&Requirement::write(Resource::Session, session.node.as_str()))?;
+        self.permissions.rules(credential)?.require(&Requirement::write(Resource::Session, session.node.as_str()))?;
         let renewed = self.sessions.renew(session).then(|| Box::new(session.clone()));
         Ok(Report::Session(renewed))
     }

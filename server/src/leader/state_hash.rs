@@ -111,7 +111,7 @@ pub(crate) async fn compare(datacenter: &ServerDatacenter) {
 
 /// Runs one comparison and returns its index.
 async fn compare_once(datacenter: &ServerDatacenter) -> Result<Index, ApiError> {
-    let index = datacenter.write_as(LeaderTask::Compare, Command::StateCompare).await?.index;
+    let index = datacenter.writer.write_as(LeaderTask::Compare, Command::StateCompare).await?.index;
     let Some(own) = datacenter.hasher.of(index, RESPONSE_TIMEOUT).await else { return Ok(index) };
     let members = datacenter.consensus.membership();
     let members: Vec<Member> = members.voters.into_iter().chain(members.learners).collect();

@@ -51,7 +51,6 @@ pub struct LoginMethods {
     pub resolver: Option<Resolver>,
     /// The JWKS cache of `jwt` auth methods.
     pub(crate) keys: KeySets,
-    pub(crate) oidc: crate::acl::oidc::Permits,
     /// Serializes the logins that claim related service names for the first time.
     pub(crate) first_claims: names::ClaimLocks,
 }
@@ -67,7 +66,7 @@ pub(crate) struct Admitted {
 pub(crate) async fn serve(datacenter: &ServerDatacenter, address: &str, stream: &mut Stream) -> Option<Admitted> {
     let exchange = async {
         let hello = LoginHello {
-            trust_domain: datacenter.trust_domain().map(|domain| domain.to_string()).unwrap_or_default(),
+            trust_domain: datacenter.signer.trust_domain().map(|domain| domain.to_string()).unwrap_or_default(),
             datacenter: datacenter.settings.datacenter.clone(),
             cluster_id: datacenter.published.load().cluster().map(|it| it.cluster_id.clone()),
         };
@@ -127,10 +126,15 @@ pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Res
     datacenter.members.may_log_in(&request.node, id, grant.right)?;
     refuse_servers_name(datacenter, request)?;
     // The certificate first: if it cannot be signed, no token is left behind.
-    let leaf = datacenter.sign_agent_certificate(namespace, request.node.as_str(), &request.csr).await?;
+    let leaf = datacenter.signer.sign_agent_certificate(namespace, request.node.as_str(), &request.csr).await?;
     let method = if grant.join_token.is_some() { "a join token" } else { "its pod's token" };
     let token = let_in(datacenter, request, grant, leaf.valid_before).await?;
-    datacenter.log_login(&Author::of_login(method, &format!("the node {}", request.node), None, origin::current()));
+    datacenter.audit_log.log_login(&Author::of_login(
+        method,
+        &format!("the node {}", request.node),
+        None,
+        origin::current(),
+    ));
     let store = datacenter.published.load();
     let ca = store.authority().ok_or_else(|| ApiError::failed("the mesh CA does not exist yet"))?;
     Ok(LoginGrant {
@@ -139,7 +143,7 @@ pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Res
         roots_pem: ca.roots().pem(),
         trust_domain: ca.trust_domain.clone(),
         datacenter: datacenter.settings.datacenter.clone(),
-        servers: datacenter.servers(),
+        servers: datacenter.cluster.servers(),
         default_intention_allow: datacenter.settings.default_intention_allow,
     })
 }
@@ -148,7 +152,7 @@ pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Res
 /// let the agent replace it there.
 fn refuse_servers_name(datacenter: &ServerDatacenter, request: &Login) -> Result<(), ApiError> {
     let id = request.node_id.as_deref().unwrap_or_default();
-    for server in datacenter.servers() {
+    for server in datacenter.cluster.servers() {
         if server.name.key() == request.node.key() {
             return Err(ApiError::permission_denied(format!(
                 "the node name {:?} belongs to a server: give this agent another name with -node",
@@ -180,8 +184,8 @@ pub(crate) async fn renew(
     let needed = Requirement::write(Resource::Node, node.as_str());
     let expiration_time = datacenter.now().after(datacenter.settings.agent_lifetime);
     let renewal = Command::LoginRenew(LoginRenewal { node, expiration_time });
-    match datacenter.carry_out(LeaderTask::Login, renewal).await {
-        Err(error) if error == ApiError::acl_not_found() => datacenter.require(credential, &[needed]),
+    match datacenter.writer.carry_out(LeaderTask::Login, renewal).await {
+        Err(error) if error == ApiError::acl_not_found() => datacenter.permissions.require(credential, &[needed]),
         renewed => renewed,
     }
 }
@@ -195,7 +199,7 @@ async fn authorize_join_token(datacenter: &ServerDatacenter, request: &Login) ->
              create",
         )
     };
-    datacenter.fresh().await?;
+    datacenter.cluster.fresh().await?;
     let now = datacenter.now();
     let token = datacenter.published.load().join_token(&lookup).cloned().filter(|it| it.expiration_time > now);
     let token = token.ok_or_else(unknown)?;
@@ -243,7 +247,7 @@ async fn let_in(
         ..Token::default()
     };
     let login = NodeLogin { token, join_token: grant.join_token.map(Into::into), right: grant.right };
-    datacenter.carry_out(LeaderTask::Login, Command::NodeLogin(Box::new(login))).await?;
+    datacenter.writer.carry_out(LeaderTask::Login, Command::NodeLogin(Box::new(login))).await?;
     Ok(Credential::new(secret))
 }
 

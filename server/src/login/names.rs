@@ -59,7 +59,7 @@ impl ClaimLocks {
 
 /// Checks that `pod` may have `services`, and claims those that are free. Leader only.
 pub(super) async fn claim(datacenter: &ServerDatacenter, pod: &Pod, services: &[PodService]) -> Result<(), ApiError> {
-    datacenter.fresh().await?;
+    datacenter.cluster.fresh().await?;
     let unclaimed = || unclaimed(&datacenter.published.load(), pod, services);
     if unclaimed()?.is_empty() {
         return Ok(());
@@ -68,7 +68,7 @@ pub(super) async fn claim(datacenter: &ServerDatacenter, pod: &Pod, services: &[
     let _exclusive = datacenter.logins.first_claims.lock(services).await;
     for service in unclaimed()? {
         let claim = ServiceClaim { service: service.to_owned(), namespace: pod.namespace.clone() };
-        datacenter.carry_out(LeaderTask::Login, Command::ServiceClaim(claim)).await?;
+        datacenter.writer.carry_out(LeaderTask::Login, Command::ServiceClaim(claim)).await?;
     }
     Ok(())
 }
@@ -166,7 +166,7 @@ mod tests {
     async fn register(server: &Core, node_meta: Value, service: Value) {
         let registration = json!({"Node": "n1", "Address": "10.0.0.9", "NodeMeta": node_meta, "Service": service});
         let command = Command::Register(serde_json::from_value(registration).unwrap());
-        server.datacenter.carry_out(LeaderTask::Reconcile, command).await.unwrap();
+        server.datacenter.writer.carry_out(LeaderTask::Reconcile, command).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
@@ -218,7 +218,7 @@ mod tests {
         let server = testing::server().await;
         for (service, namespace) in [("api-sidecar-proxy", "blog"), ("api", "shop"), ("consul", "blog")] {
             let claim = ServiceClaim { service: service.into(), namespace: namespace.into() };
-            server.datacenter.carry_out(LeaderTask::Login, Command::ServiceClaim(claim)).await.unwrap();
+            server.datacenter.writer.carry_out(LeaderTask::Login, Command::ServiceClaim(claim)).await.unwrap();
         }
         assert_eq!(log_in(&server, "shop", &["api"], false).await, "");
         assert!(log_in(&server, "blog", &["api-sidecar-proxy"], false).await.contains("namespace \"shop\""));

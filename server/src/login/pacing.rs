@@ -90,7 +90,7 @@ mod tests {
         let register = async {
             sleep(Duration::from_secs(2)).await;
             let registration = serde_json::from_value(json!({"Node": "a", "Address": "10.0.0.9"})).unwrap();
-            server.datacenter.carry_out(LeaderTask::Reconcile, Command::Register(registration)).await.unwrap();
+            server.datacenter.writer.carry_out(LeaderTask::Reconcile, Command::Register(registration)).await.unwrap();
         };
         assert_eq!(tokio::join!(wait("a"), wait("b"), register), (2, REGISTRATION_LIMIT.as_secs(), ()));
         assert_eq!(wait("a").await, 0);

@@ -31,7 +31,7 @@ impl Fixture {
         let server = testing::guarded(Authorizer { acl_enabled: true, ..Authorizer::default() }).await;
         for (node, service) in [(OWN, "api"), (OTHER, "api"), ("db-1.bank", "db")] {
             let command = registration(node, json!({"Service": service}));
-            server.datacenter.carry_out(LeaderTask::Reconcile, command).await.unwrap();
+            server.datacenter.writer.carry_out(LeaderTask::Reconcile, command).await.unwrap();
         }
         let (node, services) = (OWN.parse().unwrap(), vec!["api".parse().unwrap()]);
         let request = Login { proof: String::new(), node, services, csr: Vec::new(), node_id: None };
@@ -47,16 +47,17 @@ impl Fixture {
         let id = "6c696374-6f72-4000-8000-0000000000aa".to_owned();
         let policy = Policy { id: id.clone(), name: "more".into(), access, ..Policy::default() };
         let set = AclSet { row: AclRow::Policy(Box::new(policy)), create: true, lifetime_nanos: None };
-        datacenter.carry_out(LeaderTask::Login, Command::AclSet(Box::new(set))).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Login, Command::AclSet(Box::new(set))).await.unwrap();
         let mut token = self.server.state().token(&datacenter.seal.token_lookup(&self.token.secret)).unwrap().clone();
         token.policies.push(Link::to(&id));
-        datacenter.carry_out(LeaderTask::Login, Command::TokenSet(Box::new(token))).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Login, Command::TokenSet(Box::new(token))).await.unwrap();
     }
 
     /// The error of a write, or an empty string.
     async fn write(&self, command: Command) -> String {
         let datacenter = &self.server.datacenter;
-        match datacenter.write_here(&self.token, datacenter.new_request_id(), command).await.map(|it| it.effect) {
+        match datacenter.write_here(&self.token, datacenter.writer.new_request_id(), command).await.map(|it| it.effect)
+        {
             Err(error) | Ok(Effect::Refused(error)) => error.text,
             Ok(Effect::Transaction(outcome)) => outcome.errors.into_iter().map(|error| error.what).collect(),
             Ok(_) => String::new(),
@@ -172,7 +173,13 @@ async fn restricted_token_lists_only_destinations_and_terminating_gateways_of_ot
         (ConfigKind::TerminatingGateway, json!({"Name": "exit", "Services": [{"Name": "db"}]})),
     ] {
         let set = ConfigEntrySet { entry: ConfigEntry::parse(kind, &written).unwrap(), cas: None };
-        fixture.server.datacenter.carry_out(LeaderTask::Login, Command::ConfigEntrySet(set.into())).await.unwrap();
+        fixture
+            .server
+            .datacenter
+            .writer
+            .carry_out(LeaderTask::Login, Command::ConfigEntrySet(set.into()))
+            .await
+            .unwrap();
     }
     let names = |query| match fixture.read(query) {
         Answer::ConfigEntries(entries) => Vec::from_iter(entries.into_iter().map(|entry| entry.name)).join(" "),
@@ -224,7 +231,7 @@ async fn restricted_token_reads_what_its_proxy_needs() {
         assert_eq!(read.map(|read| read.filtered_by_acls), Ok(false), "{query:?}");
     }
     let certificate = Requirement::write(Resource::Service, "api");
-    assert_eq!(fixture.server.datacenter.require(&fixture.token, &[certificate]), Ok(()));
+    assert_eq!(fixture.server.datacenter.permissions.require(&fixture.token, &[certificate]), Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -254,9 +261,9 @@ async fn viewer_lists_only_its_namespace_and_writes_nothing() {
     let claim = Command::ServiceClaim(ServiceClaim { service: "api".into(), namespace: "shop".into() });
     let machine = registration("vm.shop", json!({"Service": "shop_alert"}));
     for command in [("db", "api"), ("*", "db"), ("*", "*")].map(allow).into_iter().chain([claim, machine]) {
-        datacenter.carry_out(LeaderTask::Login, command).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Login, command).await.unwrap();
     }
-    let logins = tokio::join!(datacenter.viewer_token("shop"), datacenter.viewer_token("shop"));
+    let logins = tokio::join!(datacenter.acls.viewer_token("shop"), datacenter.acls.viewer_token("shop"));
     let (Ok(Report::Token(first)), Ok(Report::Token(second))) = logins else { panic!("{logins:?}") };
     assert_eq!(first.secret, second.secret);
     fixture.token = Credential::new(first.secret);

@@ -27,7 +27,7 @@ async fn log_in(server: &Core, node: &str, service: &str, owner: Option<&str>) -
     };
     let claim = owner.map(|owner| ServiceClaim { service: service.into(), namespace: owner.into() });
     for command in claim.map(Command::ServiceClaim).into_iter().chain([Command::TokenSet(Box::new(token))]) {
-        datacenter.carry_out(LeaderTask::Login, command).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Login, command).await.unwrap();
     }
     Credential::new(secret)
 }
@@ -45,15 +45,16 @@ async fn watches_count_for_the_namespace_of_the_connection_or_else_of_the_token(
     let (server, web, db) = two_tenants().await;
     let (datacenter, anonymous) = (&server.datacenter, Credential::anonymous());
     datacenter.options.extensions.write().namespace_limits.max_watches = Some(1);
-    let _held: Vec<_> = std::iter::from_fn(|| datacenter.admit_watch(Some("web-1.shop"), &web).ok()).collect();
-    let is_admitted = |node, credential| datacenter.admit_watch(node, credential).is_ok();
+    let _held: Vec<_> =
+        std::iter::from_fn(|| datacenter.watches.admit_subscription(Some("web-1.shop"), &web).ok()).collect();
+    let is_admitted = |node, credential| datacenter.watches.admit_subscription(node, credential).is_ok();
     assert!(!is_admitted(Some("web-1.shop"), &anonymous) && !is_admitted(Some("web-1.shop"), &db));
     assert!(!is_admitted(None, &web) && !is_admitted(Some("machine"), &web));
     assert!(is_admitted(Some("db-1.bank"), &db) && is_admitted(Some("machine"), &anonymous));
 }
 
 async fn write(server: &Core, credential: &Credential, command: Command) -> Result<(), ApiError> {
-    server.datacenter.write_here(credential, server.datacenter.new_request_id(), command).await.map(drop)
+    server.datacenter.write_here(credential, server.datacenter.writer.new_request_id(), command).await.map(drop)
 }
 
 fn registration(node: &str, service: &str, id: &str) -> Command {
@@ -63,7 +64,7 @@ fn registration(node: &str, service: &str, id: &str) -> Command {
 
 /// Requests `count` leaf certificates, and returns how many were signed and the last error.
 async fn sign(server: &Core, credential: &Credential, service: &str, count: usize) -> (usize, Option<ApiError>) {
-    let id = SpiffeId::service(&server.datacenter.trust_domain().unwrap(), "dc2", service).unwrap();
+    let id = SpiffeId::service(&server.datacenter.signer.trust_domain().unwrap(), "dc2", service).unwrap();
     let csr = SigningRequest::create(&id).unwrap().csr_pem.into_bytes();
     let (mut signed, mut error) = (0, None);
     for _ in 0..count {
@@ -86,7 +87,7 @@ async fn only_the_token_of_a_pod_has_a_namespace() {
     let dotted = log_in(&server, "web.v2-1.shop", "web", None).await;
     let machine = log_in(&server, "vm.shop", "mail", None).await;
     let namespaces = [web, dotted, machine, Credential::anonymous(), Credential::new("unknown")]
-        .map(|credential| server.datacenter.namespace_of(&credential));
+        .map(|credential| server.datacenter.namespaces.by_token(&credential));
     assert_eq!(namespaces, [Some("shop".into()), Some("shop".into()), None, None, None]);
 }
 

@@ -9,14 +9,14 @@ use lictor_peering::names;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
 use lictor_types::{ApiError, Credential};
 
-use crate::datacenter::ServerDatacenter;
+use super::Peerings;
 
 /// Timeout of the request for another server's port.
 const REQUEST_LIMIT: Duration = Duration::from_secs(1);
 
-impl ServerDatacenter {
+impl Peerings {
     /// Collects the addresses of the mesh gateways or of the voters, and publishes them to the streams.
-    pub(super) async fn refresh_peering_addresses(&self) -> Vec<String> {
+    pub(super) async fn refresh_addresses(&self) -> Vec<String> {
         let gateways = self.published.load().peering_gateways(self.peers_through_gateways());
         let mut addresses = match gateways {
             Some(gateways) => {
@@ -25,13 +25,13 @@ impl ServerDatacenter {
             None => self.voter_addresses().await,
         };
         addresses.sort();
-        self.peerings.addresses.send_if_modified(|current| std::mem::replace(current, addresses.clone()) != addresses);
+        self.addresses.send_if_modified(|current| std::mem::replace(current, addresses.clone()) != addresses);
         addresses
     }
 
     /// Fails if this server advertises another address than the loopback one on which it serves peers.
-    pub(super) fn check_peering_listener(&self) -> Result<(), ApiError> {
-        let listeners = self.peerings.network.get().map_or(&[][..], |network| &network.listeners);
+    pub(super) fn check_listener(&self) -> Result<(), ApiError> {
+        let listeners = self.network.get().map_or(&[][..], |network| &network.listeners);
         let voters = self.consensus.membership().voters;
         let own = voters.iter().find(|voter| voter.id == self.consensus.id());
         let Some(own) = own.and_then(|own| own.server.address.parse::<SocketAddr>().ok()) else { return Ok(()) };
@@ -52,7 +52,7 @@ impl ServerDatacenter {
         let addresses = voters.iter().take(ADDRESSES_MAX).map(async |voter| {
             let request = (Credential::anonymous(), ExtendedCommand::OwnPeeringPort);
             // A server that is down may lead later, and most likely has this one's port.
-            let mut port = self.peerings.port();
+            let mut port = self.port();
             if voter.id != self.consensus.id()
                 && let Ok(ExtendedOutcome::Port(its)) =
                     self.peers.execute(&voter.server.address, request, REQUEST_LIMIT).await

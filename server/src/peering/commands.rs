@@ -10,18 +10,18 @@ use lictor_types::error::ErrorKind;
 use lictor_types::service::validate_meta;
 use lictor_types::{Access, ApiError, Credential};
 
-use super::dial;
-use crate::datacenter::{ServerDatacenter, refuse_read};
+use super::{Peerings, dial};
+use crate::cluster::refuse_read;
 
 /// Seal context for the secret of a stream.
 pub(super) const SEAL_CONTEXT: &[u8] = b"peering-stream-secret";
 
-impl ServerDatacenter {
-    pub(crate) async fn execute_peering(&self, credential: &Credential, command: PeeringCommand) -> ExtendedResponse {
+impl Peerings {
+    pub(crate) async fn execute(&self, credential: &Credential, command: PeeringCommand) -> ExtendedResponse {
         let PeeringCommand { name, meta, verb } = command;
         self.consensus.lease_read().await.map_err(refuse_read)?;
-        self.wait_for_setup().await;
-        self.require_peering(&self.rules(credential)?, Access::Write)?;
+        self.cluster.wait_for_setup().await;
+        self.require_access(&self.permissions.rules(credential)?, Access::Write)?;
         validate_meta("", &meta).map_err(ApiError::bad_request)?;
         match verb {
             Verb::GenerateToken(addresses) => {
@@ -31,7 +31,7 @@ impl ServerDatacenter {
             Verb::Establish(token) => {
                 self.establish(&Peering { meta, ..self.stored_or_new(name, true).await? }, &token).await?
             }
-            Verb::Delete => self.delete_peering(&name).await?,
+            Verb::Delete => self.delete(&name).await?,
         }
         Ok(ExtendedOutcome::Done)
     }
@@ -44,9 +44,9 @@ impl ServerDatacenter {
                 names::excerpt(&name)
             )));
         }
-        self.admit_peering().await?;
+        self.features.admit_peering().await?;
         self.options.require_mesh()?;
-        let Some(stored) = self.peering(&name) else {
+        let Some(stored) = self.by_name(&name) else {
             // Checked before a token is spent.
             if self.published.look(|store| store.peerings().len()) >= PEERS_MAX {
                 return Err(ApiError::bad_request(format!(
@@ -75,20 +75,20 @@ impl ServerDatacenter {
         let token = Token {
             roots: bundle.roots,
             manual_server_addresses,
-            server_addresses: self.refresh_peering_addresses().await,
+            server_addresses: self.refresh_addresses().await,
             server_name: names::server_name(&datacenter, &bundle.trust_domain),
             peer_id: peering.id.clone(),
             establishment_secret: self.rng.uuid(),
             remote: Remote { partition: names::DEFAULT.into(), datacenter },
         };
-        if self.peerings.port().is_none() {
+        if self.port().is_none() {
             return Err(ApiError::bad_request(
                 "the leader does not listen for peers: set ports.grpc_tls on the servers",
             ));
         }
         // A user's own addresses may lead to loopback through a tunnel.
         if token.manual_server_addresses.is_empty() {
-            self.check_peering_listener()?;
+            self.check_listener()?;
         }
         if token.addresses().is_empty() {
             return Err(ApiError::bad_request(
@@ -105,7 +105,7 @@ impl ServerDatacenter {
             }
             Ok(())
         };
-        self.update_peering(peering, &renew).await?;
+        self.update(peering, &renew).await?;
         Ok(Credential::new(token.encode()))
     }
 
@@ -147,26 +147,22 @@ impl ServerDatacenter {
             stored.bundle.take_if(|bundle| !bundle.trust_domain.eq_ignore_ascii_case(trust_domain));
             Ok(())
         };
-        self.update_peering(peering, &renew).await
+        self.update(peering, &renew).await
     }
 
     /// Its imports and its bundle are deleted at once. Its link notifies the peer, and then removes it.
-    async fn delete_peering(&self, name: &str) -> Result<(), ApiError> {
-        let Some(peering) = self.peering(name) else { return Ok(()) };
+    async fn delete(&self, name: &str) -> Result<(), ApiError> {
+        let Some(peering) = self.by_name(name) else { return Ok(()) };
         let mark = |stored: &mut Peering| {
             stored.deleted_at.get_or_insert(self.now());
             close(stored, PeeringState::Deleting);
             Ok(())
         };
-        self.update_peering(&peering, &mark).await
+        self.update(&peering, &mark).await
     }
 
     /// Spends a token's secret, and returns the one that opens a stream.
-    pub(crate) async fn exchange_peering_secret(
-        &self,
-        id: &str,
-        presented: &Credential,
-    ) -> Result<Credential, ApiError> {
+    pub(crate) async fn exchange_secret(&self, id: &str, presented: &Credential) -> Result<Credential, ApiError> {
         self.consensus.lease_read().await.map_err(refuse_read)?;
         let denied = || ApiError::new(ErrorKind::Forbidden, "invalid peering establishment secret");
         let secret = self.rng.uuid();
@@ -175,7 +171,7 @@ impl ServerDatacenter {
             stored.secrets.pending = Some(self.hash(&secret));
             Ok(())
         };
-        self.update_peering(&*self.peering_by_id(id).ok_or_else(denied)?, &spend).await?;
+        self.update(&*self.by_id(id).ok_or_else(denied)?, &spend).await?;
         Ok(Credential::new(secret))
     }
 
@@ -184,7 +180,7 @@ impl ServerDatacenter {
         self.consensus.lease_read().await.map_err(refuse_read)?;
         let denied =
             || ApiError::new(ErrorKind::Forbidden, "invalid peering stream secret; peer again with a new token");
-        let peering = self.peering_by_id(&open.peer_id).ok_or_else(denied)?;
+        let peering = self.by_id(&open.peer_id).ok_or_else(denied)?;
         let remote = open.remote.clone().unwrap_or_default();
         check_partition(&remote.partition).map_err(ApiError::bad_request)?;
         let promote = |stored: &mut Peering| {
@@ -195,7 +191,7 @@ impl ServerDatacenter {
             }
             stored.secrets.active.filter(|hash| self.is_secret(hash, &open.secret)).map(drop).ok_or_else(denied)
         };
-        self.update_peering(&peering, &promote).await?;
+        self.update(&peering, &promote).await?;
         Ok(peering.name.clone())
     }
 

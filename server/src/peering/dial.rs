@@ -23,11 +23,11 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use super::Peerings;
 use super::commands::SEAL_CONTEXT;
 use super::grpc::{
     CONTENT_TYPE, Call, FRAME_BUDGET, HEADER_BYTES_MAX, LINGER, Receiver, SERVER_KEY, Sender, Status, WINDOW,
 };
-use crate::datacenter::ServerDatacenter;
 
 /// Timeout of connecting with TLS, and of the response to the first message.
 const STEP_LIMIT: Duration = Duration::from_secs(4);
@@ -41,14 +41,10 @@ pub(super) fn roots(pems: &[String]) -> Result<Roots, String> {
 }
 
 /// Spends the secret of a token, and returns the one that opens the stream.
-pub(super) async fn exchange_secret(
-    datacenter: &ServerDatacenter,
-    dialing: &Dialing,
-    secret: &str,
-) -> Result<String, ApiError> {
+pub(super) async fn exchange_secret(peerings: &Peerings, dialing: &Dialing, secret: &str) -> Result<String, ApiError> {
     let request = SecretRequest { peer_id: dialing.peer_id.clone(), secret: secret.to_owned() };
     let exchange =
-        async { call_any(datacenter, dialing, wire::EXCHANGE_SECRET, &request).await?.receiver.opening().await };
+        async { call_any(peerings, dialing, wire::EXCHANGE_SECRET, &request).await?.receiver.opening().await };
     match timeout(EXCHANGE_LIMIT, exchange).await.unwrap_or_else(|_| Err(Status::unavailable("timed out"))) {
         Ok(SecretResponse { secret }) => Ok(secret),
         Err(status) if status.code == code::PERMISSION_DENIED => Err(ApiError::new(
@@ -63,26 +59,21 @@ pub(super) async fn exchange_secret(
 }
 
 /// Opens the stream at the peer's leader.
-pub(super) async fn open_stream(datacenter: &ServerDatacenter, dialing: &Dialing) -> Result<Call, Status> {
-    let secret = datacenter.seal.unseal(&dialing.sealed_secret, SEAL_CONTEXT).map_err(Status::unavailable)?;
+pub(super) async fn open_stream(peerings: &Peerings, dialing: &Dialing) -> Result<Call, Status> {
+    let secret = peerings.seal.unseal(&dialing.sealed_secret, SEAL_CONTEXT).map_err(Status::unavailable)?;
     let open = Open {
         peer_id: dialing.peer_id.clone(),
         secret: String::from_utf8_lossy(&secret).into_owned(),
-        remote: Some(Remote { partition: names::DEFAULT.into(), datacenter: datacenter.settings.datacenter.clone() }),
+        remote: Some(Remote { partition: names::DEFAULT.into(), datacenter: peerings.settings.datacenter.clone() }),
     };
-    call_any(datacenter, dialing, wire::STREAM_RESOURCES, &StreamMessage::from(Payload::Open(open))).await
+    call_any(peerings, dialing, wire::STREAM_RESOURCES, &StreamMessage::from(Payload::Open(open))).await
 }
 
 /// Connects to all addresses at once, so that a lost one delays no other, and calls them one by one.
-async fn call_any(
-    datacenter: &ServerDatacenter,
-    dialing: &Dialing,
-    path: &str,
-    first: &impl Message,
-) -> Result<Call, Status> {
-    let network = datacenter.peerings.network.get().ok_or_else(|| Status::unavailable("this server is starting"))?;
+async fn call_any(peerings: &Peerings, dialing: &Dialing, path: &str, first: &impl Message) -> Result<Call, Status> {
+    let network = peerings.network.get().ok_or_else(|| Status::unavailable("this server is starting"))?;
     let tls = TlsConnector::from(
-        Tls::new(Arc::clone(&datacenter.clock)).peering_client(&dialing.roots).map_err(Status::unavailable)?,
+        Tls::new(Arc::clone(&peerings.clock)).peering_client(&dialing.roots).map_err(Status::unavailable)?,
     );
     let name = ServerName::try_from(dialing.server_name.clone()).map_err(Status::unavailable)?;
     let connect = |resolved: Result<SocketAddr, Status>| async {

@@ -14,8 +14,8 @@ use lictor_types::{CheckServiceNode, Index};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use super::Peerings;
 use super::links::Link;
-use crate::datacenter::ServerDatacenter;
 
 /// The least time between two scans.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
@@ -30,7 +30,7 @@ enum Item {
 }
 
 pub(super) struct Exporter<'a> {
-    datacenter: &'a ServerDatacenter,
+    peerings: &'a Peerings,
     link: &'a Link,
     subscriptions: watch::Receiver<BTreeSet<ResourceType>>,
     addresses: watch::Receiver<Vec<String>>,
@@ -50,16 +50,16 @@ pub(super) struct Exporter<'a> {
 
 impl<'a> Exporter<'a> {
     pub(super) fn new(
-        datacenter: &'a ServerDatacenter,
+        peerings: &'a Peerings,
         link: &'a Link,
         subscriptions: watch::Receiver<BTreeSet<ResourceType>>,
     ) -> Self {
         Self {
-            datacenter,
+            peerings,
             link,
             subscriptions,
-            addresses: datacenter.peerings.addresses.subscribe(),
-            state: datacenter.published.watch_exports(),
+            addresses: peerings.addresses.subscribe(),
+            state: peerings.published.watch_exports(),
             next_scan: Instant::now(),
             is_outdated: true,
             queue: VecDeque::new(),
@@ -71,7 +71,7 @@ impl<'a> Exporter<'a> {
 
     /// The next resource to send. Cancel-safe.
     pub(super) async fn next(&mut self) -> Resource {
-        let Self { datacenter, link, .. } = *self;
+        let Self { peerings, link, .. } = *self;
         loop {
             link.exports.ready().await;
             if let Some(item) = self.queue.pop_front() {
@@ -90,15 +90,15 @@ impl<'a> Exporter<'a> {
                 self.is_outdated = true;
             }
             sleep_until(self.next_scan).await;
-            datacenter.peerings.scans.ready().await;
-            datacenter.peerings.scans.compute(|| self.scan());
+            peerings.scans.ready().await;
+            peerings.scans.compute(|| self.scan());
         }
     }
 
     fn scan(&mut self) {
         self.is_outdated = false;
         self.next_scan = Instant::now() + SCAN_INTERVAL;
-        let store = self.datacenter.published.load();
+        let store = self.peerings.published.load();
         let mesh = (store.mesh_access_index(), store.mesh_gateways());
         let has_mesh_changed = mesh != self.mesh;
         self.mesh = mesh;
@@ -125,17 +125,17 @@ impl<'a> Exporter<'a> {
 
     /// The newest value of `item`, unless the peer has it or has not subscribed to it.
     fn changed(&mut self, item: Item) -> Option<Resource> {
-        let datacenter = self.datacenter;
-        let store = datacenter.published.load();
+        let peerings = self.peerings;
+        let store = peerings.published.load();
         let resource = match &item {
-            Item::Bundle => export::trust_bundle(datacenter.own_bundle().ok()?),
+            Item::Bundle => export::trust_bundle(peerings.own_bundle().ok()?),
             Item::Addresses => {
                 export::server_addresses(Some(self.addresses.borrow().clone()).filter(|it| !it.is_empty())?)
             }
             Item::List => export::service_list(self.services.keys().cloned().collect()),
             Item::Instances(service) => export::service(service, &store.exported_instances(service)),
             Item::Proxies(service) => {
-                let access = store.mesh_access(service, &self.link.peering.name, &datacenter.settings.datacenter);
+                let access = store.mesh_access(service, &self.link.peering.name, &peerings.settings.datacenter);
                 export::proxies(service, access.as_ref(), &self.mesh.1)
             }
         };

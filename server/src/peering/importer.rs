@@ -11,9 +11,9 @@ use lictor_rpc::limits::offload;
 use lictor_state::Store;
 use lictor_types::ApiError;
 
-use super::dial;
 use super::links::Link;
-use crate::datacenter::ServerDatacenter;
+use super::{Peerings, dial};
+use crate::cluster::refuse_read;
 
 /// A peer may write 1,000 entries per second.
 const WRITE_COST: Duration = Duration::from_millis(1);
@@ -32,28 +32,28 @@ pub(super) enum ImportError {
     Write(#[from] ApiError),
 }
 
-pub(super) async fn apply(datacenter: &ServerDatacenter, link: &Link, response: &Response) -> Result<(), ImportError> {
+pub(super) async fn apply(peerings: &Peerings, link: &Link, response: &Response) -> Result<(), ImportError> {
     let peer = &link.peering.name;
     // The difference must be to everything that an earlier leader has committed.
-    datacenter.consensus.lease_read().await.map_err(crate::datacenter::refuse_read)?;
+    peerings.consensus.lease_read().await.map_err(refuse_read)?;
     if link.is_writing.load(Ordering::Relaxed) {
         // The previous stream closed during a write, which may still be applied. An empty edit follows it in the log.
-        datacenter.edit_peering(&link.peering, Edit::Prune(Vec::new())).await?;
+        peerings.edit(&link.peering, Edit::Prune(Vec::new())).await?;
         link.is_writing.store(false, Ordering::Relaxed);
     }
     let (kind, value) = import::value(response)?;
     let edits = match kind {
-        ResourceType::TrustBundle => return store_bundle(datacenter, link, value).await,
-        ResourceType::ServerAddresses => return store_addresses(datacenter, link, value).await,
+        ResourceType::TrustBundle => return store_bundle(peerings, link, value).await,
+        ResourceType::ServerAddresses => return store_addresses(peerings, link, value).await,
         ResourceType::ServiceList => {
-            link.imports.compute(|| import::service_list(value, datacenter.published.load().import_names(peer)))?
+            link.imports.compute(|| import::service_list(value, peerings.published.load().import_names(peer)))?
         }
         ResourceType::Service => {
             let name = import::service_name(&response.id)?;
             let difference = || {
-                let store = datacenter.published.load();
+                let store = peerings.published.load();
                 let stored = store.imported_instances(peer, &name.key());
-                import::service(&name, value, stored, store.import_usage(peer), bytes_max(datacenter, &store, peer))
+                import::service(&name, value, stored, store.import_usage(peer), bytes_max(peerings, &store, peer))
             };
             offload::run(value.len() > ITEM_BYTES_MAX, || link.imports.compute(difference)).await??
         }
@@ -61,33 +61,33 @@ pub(super) async fn apply(datacenter: &ServerDatacenter, link: &Link, response: 
     for edit in edits {
         link.imports.charge(WRITE_COST);
         link.is_writing.store(true, Ordering::Relaxed);
-        datacenter.edit_peering(&link.peering, edit).await?;
+        peerings.edit(&link.peering, edit).await?;
         link.is_writing.store(false, Ordering::Relaxed);
     }
     Ok(())
 }
 
-fn bytes_max(datacenter: &ServerDatacenter, store: &Store, peer: &str) -> usize {
-    let Some(memory) = datacenter.options.memory_bytes else { return IMPORTED_BYTES_MAX };
+fn bytes_max(peerings: &Peerings, store: &Store, peer: &str) -> usize {
+    let Some(memory) = peerings.options.memory_bytes else { return IMPORTED_BYTES_MAX };
     let others = store.peerings().filter(|other| other.name != peer);
     let of_others: usize = others.map(|other| store.import_usage(&other.name).bytes).sum();
     let left = ((memory / SHARE_OF_ALL) as usize).saturating_sub(of_others);
     IMPORTED_BYTES_MAX.min((memory / SHARE_OF_ONE) as usize).min(left)
 }
 
-async fn store_bundle(datacenter: &ServerDatacenter, link: &Link, value: &[u8]) -> Result<(), ImportError> {
+async fn store_bundle(peerings: &Peerings, link: &Link, value: &[u8]) -> Result<(), ImportError> {
     link.imports.charge(BUNDLE_COST);
-    let Some(peering) = datacenter.peering(&link.peering.name) else { return Ok(()) };
+    let Some(peering) = peerings.by_name(&link.peering.name) else { return Ok(()) };
     let expected = match (&peering.dialing, &peering.bundle) {
         (Some(dialing), _) => names::trust_domain_of(&dialing.server_name),
         (None, Some(bundle)) if !peering.may_change_trust_domain => Some(bundle.trust_domain.as_str()),
         (None, _) => None,
     };
-    let bundle = import::trust_bundle(value, &datacenter.own_bundle()?.trust_domain, expected)?;
+    let bundle = import::trust_bundle(value, &peerings.own_bundle()?.trust_domain, expected)?;
     dial::roots(&bundle.roots).map_err(Rejection::from)?;
     if peering.bundle.is_none() {
         // The bundle lets the peer in, so the intentions that deny its services must be here first.
-        datacenter.copy_intentions().await?;
+        link.intentions.replicate_now().await?;
     }
     let replace = |stored: &mut Peering| {
         if !stored.state.is_closed() {
@@ -100,15 +100,11 @@ async fn store_bundle(datacenter: &ServerDatacenter, link: &Link, value: &[u8]) 
         }
         Ok(())
     };
-    Ok(datacenter.update_peering(&link.peering, &replace).await?)
+    Ok(peerings.update(&link.peering, &replace).await?)
 }
 
 /// Stores the key that the acceptor has announced on a new stream. Without one, only its roots identify it again.
-pub(super) async fn store_server_key(
-    datacenter: &ServerDatacenter,
-    link: &Link,
-    key: Option<&String>,
-) -> Result<(), ApiError> {
+pub(super) async fn store_server_key(peerings: &Peerings, link: &Link, key: Option<&String>) -> Result<(), ApiError> {
     let replace = |stored: &mut Peering| {
         if let Some(dialing) = &mut stored.dialing {
             dialing.roots.retain(|pem| !Dialing::is_server_key(pem));
@@ -116,10 +112,10 @@ pub(super) async fn store_server_key(
         }
         Ok(())
     };
-    datacenter.update_peering(&link.peering, &replace).await
+    peerings.update(&link.peering, &replace).await
 }
 
-async fn store_addresses(datacenter: &ServerDatacenter, link: &Link, value: &[u8]) -> Result<(), ImportError> {
+async fn store_addresses(peerings: &Peerings, link: &Link, value: &[u8]) -> Result<(), ImportError> {
     link.imports.charge(BUNDLE_COST);
     let addresses = import::server_addresses(value)?;
     let replace = |stored: &mut Peering| {
@@ -128,5 +124,5 @@ async fn store_addresses(datacenter: &ServerDatacenter, link: &Link, value: &[u8
         }
         Ok(())
     };
-    Ok(datacenter.update_peering(&link.peering, &replace).await?)
+    Ok(peerings.update(&link.peering, &replace).await?)
 }

@@ -1,36 +1,16 @@
-//! Writes and replicates the intentions that have sources of peers.
+//! Replicates the intentions that have sources of peers.
 
 use lictor_peering::{PeeredIntentions, SetIntentions};
 use lictor_rpc::Datacenter;
 use lictor_rpc::datacenter::unexpected_answer;
-use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedCommand, ExtendedOutcome, ExtendedQuery, ExtendedResponse};
-use lictor_rpc::limits::offload;
+use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedQuery};
 use lictor_state::ExtendedChange;
 use lictor_state::access::{Authorized, LeaderTask};
 use lictor_types::{ApiError, Credential, QueryOptions};
 
-use crate::datacenter::{ServerDatacenter, refuse_read};
+use super::Peerings;
 
-impl ServerDatacenter {
-    pub(crate) async fn set_peered_intentions(
-        &self,
-        credential: &Credential,
-        set: Box<SetIntentions>,
-    ) -> ExtendedResponse {
-        self.consensus.lease_read().await.map_err(refuse_read)?;
-        if self.settings.primary.is_some() {
-            return self.execute_at_primary(credential, ExtendedCommand::SetIntentions(set)).await;
-        }
-        let rules = self.rules(credential)?;
-        let entry = set.intentions.entry.clone();
-        // Validation compiles regular expressions.
-        let authorized =
-            offload::run(true, || self.authorizer.authorize_intentions(&rules, &self.published.load(), set)).await??;
-        self.admit_peering().await?;
-        self.admit_intentions(&entry).await?;
-        self.propose_extended(authorized).await.map(ExtendedOutcome::Applied)
-    }
-
+impl Peerings {
     /// The primary's entries that have sources of peers. A datacenter that has never peered has no use for them, and
     /// without them it can still roll back.
     pub(crate) async fn peered_intentions_of(
@@ -53,6 +33,6 @@ impl ServerDatacenter {
 
     pub(crate) async fn replicate_peered_intentions(&self, intentions: PeeredIntentions) -> Result<(), ApiError> {
         let change = ExtendedChange::Intentions(Box::new(SetIntentions { intentions, cas: None }));
-        self.propose_extended(Authorized::system(LeaderTask::Replicate, change)).await.map(drop)
+        self.writer.propose_extended(Authorized::system(LeaderTask::Replicate, change)).await.map(drop)
     }
 }

@@ -15,8 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::commands::close;
 use super::grpc::{Call, Status};
 use super::throttle::Throttle;
-use super::{dial, stream};
-use crate::datacenter::ServerDatacenter;
+use super::{IntentionReplication, Peerings, dial, stream};
 
 const REDIAL: Backoff = Backoff { shortest: Duration::from_millis(100), longest: Duration::from_secs(10) };
 /// Attempts without backoff while only followers respond, as they do behind one load balancer.
@@ -42,35 +41,36 @@ pub(super) struct Link {
     /// The dialer's newest stream, until it is served.
     accepted: Mutex<Option<Call>>,
     has_accepted: Notify,
+    pub(super) intentions: Arc<dyn IntentionReplication>,
     tasks: Tasks,
 }
 
 /// Forgets the links when the leadership is lost.
-struct Leading<'a>(&'a ServerDatacenter);
+struct Leading<'a>(&'a Peerings);
 
 impl Drop for Leading<'_> {
     fn drop(&mut self) {
-        self.0.peerings.links.send_replace(Default::default());
+        self.0.links.send_replace(Default::default());
     }
 }
 
 /// Runs a link for each peering until it is cancelled.
-pub(crate) async fn run(datacenter: Arc<ServerDatacenter>, tasks: Tasks) {
-    let _leading = Leading(&datacenter);
-    let mut watch = datacenter.published.watch_peerings(None);
-    let mut gateways = datacenter.published.watch_federation_gateways();
+pub(crate) async fn run(peerings: Arc<Peerings>, intentions: Arc<dyn IntentionReplication>, tasks: Tasks) {
+    let _leading = Leading(&peerings);
+    let mut watch = peerings.published.watch_peerings(None);
+    let mut gateways = peerings.published.watch_federation_gateways();
     let mut refreshed: Option<Instant> = None;
     loop {
-        let peerings: Vec<_> = datacenter.published.look(|store| store.peerings().cloned().collect());
-        reconcile(&datacenter, &peerings, &tasks);
-        if peerings.is_empty() {
+        let stored: Vec<_> = peerings.published.look(|store| store.peerings().cloned().collect());
+        reconcile(&peerings, &stored, &intentions, &tasks);
+        if stored.is_empty() {
             watch.changed().await;
             continue;
         }
         if refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
             refreshed = Some(Instant::now());
-            let datacenter = Arc::clone(&datacenter);
-            tasks.spawn(async move { drop(datacenter.refresh_peering_addresses().await) });
+            let peerings = Arc::clone(&peerings);
+            tasks.spawn(async move { drop(peerings.refresh_addresses().await) });
         }
 
         tokio::select! {
@@ -81,27 +81,40 @@ pub(crate) async fn run(datacenter: Arc<ServerDatacenter>, tasks: Tasks) {
     }
 }
 
-fn reconcile(datacenter: &Arc<ServerDatacenter>, peerings: &[Arc<Peering>], tasks: &Tasks) {
+fn reconcile(
+    peerings: &Arc<Peerings>,
+    stored: &[Arc<Peering>],
+    intentions: &Arc<dyn IntentionReplication>,
+    tasks: &Tasks,
+) {
     let needs_link = |peering: &&Arc<Peering>| match peering.state {
         PeeringState::Terminated => false,
         PeeringState::Deleting => true,
-        _ => datacenter.is_peering_enabled(),
+        _ => peerings.is_enabled(),
     };
     let token = |peering: &Peering| peering.dialing.as_ref().map(|dialing| dialing.spent);
-    datacenter.peerings.links.send_modify(|links| {
+    peerings.links.send_modify(|links| {
         let mut outdated = std::mem::take(links);
-        for peering in peerings.iter().filter(needs_link) {
+        for peering in stored.iter().filter(needs_link) {
             let is_current = |link: &Arc<Link>| link.peering.id == peering.id && token(&link.peering) == token(peering);
             let running =
                 if outdated.get(&peering.name).is_some_and(is_current) { outdated.remove(&peering.name) } else { None };
-            links.insert(peering.name.clone(), running.unwrap_or_else(|| Link::start(datacenter, peering, tasks)));
+            links.insert(
+                peering.name.clone(),
+                running.unwrap_or_else(|| Link::start(peerings, peering, intentions, tasks)),
+            );
         }
         outdated.values().for_each(|link| link.tasks.cancel());
     });
 }
 
 impl Link {
-    fn start(datacenter: &Arc<ServerDatacenter>, peering: &Arc<Peering>, tasks: &Tasks) -> Arc<Self> {
+    fn start(
+        peerings: &Arc<Peerings>,
+        peering: &Arc<Peering>,
+        intentions: &Arc<dyn IntentionReplication>,
+        tasks: &Tasks,
+    ) -> Arc<Self> {
         let link = Arc::new(Self {
             peering: Arc::clone(peering),
             status: Mutex::default(),
@@ -111,16 +124,17 @@ impl Link {
             exports: Throttle::default(),
             accepted: Mutex::default(),
             has_accepted: Notify::new(),
+            intentions: Arc::clone(intentions),
             tasks: tasks.child(),
         });
         let running = Arc::clone(&link);
-        let datacenter = Arc::clone(datacenter);
+        let peerings = Arc::clone(peerings);
         link.tasks.spawn(async move {
             tokio::select! {
-                () = running.serve_until_deleted(&datacenter) => {}
-                never = running.record_state(&datacenter) => match never {},
+                () = running.serve_until_deleted(&peerings) => {}
+                never = running.record_state(&peerings) => match never {},
             }
-            while datacenter.edit_peering(&running.peering, Edit::Remove).await.is_err() {
+            while peerings.edit(&running.peering, Edit::Remove).await.is_err() {
                 sleep(STATE_INTERVAL).await;
             }
         });
@@ -151,25 +165,25 @@ impl Link {
     }
 
     /// Completes once a user has deleted the peering.
-    pub(super) async fn deleted(&self, datacenter: &ServerDatacenter) {
+    pub(super) async fn deleted(&self, peerings: &Peerings) {
         let name = &self.peering.name;
-        let mut watch = datacenter.published.watch_peerings(Some(name));
-        while datacenter.peering(name).is_none_or(|stored| stored.state != PeeringState::Deleting) {
+        let mut watch = peerings.published.watch_peerings(Some(name));
+        while peerings.by_name(name).is_none_or(|stored| stored.state != PeeringState::Deleting) {
             watch.changed().await;
         }
     }
 
-    async fn serve_until_deleted(&self, datacenter: &ServerDatacenter) {
+    async fn serve_until_deleted(&self, peerings: &Peerings) {
         let mut failures = 0;
         loop {
             let call = tokio::select! {
                 biased;
-                () = self.deleted(datacenter) => return,
-                call = self.next_call(datacenter, &mut failures) => call,
+                () = self.deleted(peerings) => return,
+                call = self.next_call(peerings, &mut failures) => call,
             };
             let opened = Instant::now();
             tokio::select! {
-                result = stream::run(datacenter, self, call) => match result {
+                result = stream::run(peerings, self, call) => match result {
                     Ok(()) => self.observe(PeeringState::Terminated),
                     Err(status) => self.fail(&status),
                 },
@@ -186,25 +200,25 @@ impl Link {
         }
     }
 
-    async fn next_call(&self, datacenter: &ServerDatacenter, failures: &mut u32) -> Call {
+    async fn next_call(&self, peerings: &Peerings, failures: &mut u32) -> Call {
         // Otherwise a failed attempt would replace that state before it is recorded. `self` holds the sender.
         let _ = self.observed.subscribe().wait_for(|state| *state != Some(PeeringState::Terminated)).await.is_ok();
         let mut followers = 0;
         loop {
-            let Some(dialing) = datacenter.peering(&self.peering.name).and_then(|stored| stored.dialing.clone()) else {
+            let Some(dialing) = peerings.by_name(&self.peering.name).and_then(|stored| stored.dialing.clone()) else {
                 let is_late = timeout(DIALER_LIMIT, self.until_accepted()).await.is_err();
                 if let Some(call) = self.accepted.lock().take() {
                     return call;
                 }
                 let was_connected =
-                    datacenter.peering(&self.peering.name).is_some_and(|it| it.state != PeeringState::Pending);
+                    peerings.by_name(&self.peering.name).is_some_and(|it| it.state != PeeringState::Pending);
                 if is_late && was_connected {
                     self.fail(&Status::unavailable("the peer has not dialled; see the peering's error there"));
                 }
                 continue;
             };
-            sleep(REDIAL.after(*failures, &*datacenter.rng)).await;
-            match self.dial(datacenter, &dialing).await {
+            sleep(REDIAL.after(*failures, &*peerings.rng)).await;
+            match self.dial(peerings, &dialing).await {
                 Ok(call) => return call,
                 Err(status) if status.code == code::FAILED_PRECONDITION && followers < FOLLOWER_ATTEMPTS => {
                     followers += 1;
@@ -219,18 +233,18 @@ impl Link {
     }
 
     /// If none of the peer's addresses responds, tries the gateways that it has exported. They may be newer.
-    async fn dial(&self, datacenter: &ServerDatacenter, dialing: &Dialing) -> Result<Call, Status> {
-        let failure = match dial::open_stream(datacenter, dialing).await {
+    async fn dial(&self, peerings: &Peerings, dialing: &Dialing) -> Result<Call, Status> {
+        let failure = match dial::open_stream(peerings, dialing).await {
             Err(status) if status.code == code::UNAVAILABLE && !dialing.has_manual_addresses => status,
             result => return result,
         };
 
-        let gateways = datacenter.published.look(|store| store.gateways_of_peer(&self.peering.name));
+        let gateways = peerings.published.look(|store| store.gateways_of_peer(&self.peering.name));
         let mut other = dialing.clone();
         other.addresses = gateways.iter().map(|(host, port)| names::address(host, *port)).collect();
         other.addresses.retain(|address| !dialing.addresses.contains(address));
 
-        match dial::open_stream(datacenter, &other).await {
+        match dial::open_stream(peerings, &other).await {
             Err(status) if status.code == code::UNAVAILABLE => Err(failure),
             result => result,
         }
@@ -241,10 +255,10 @@ impl Link {
         self.observe(PeeringState::Failing);
     }
 
-    async fn record_state(&self, datacenter: &ServerDatacenter) -> Infallible {
+    async fn record_state(&self, peerings: &Peerings) -> Infallible {
         let mut observed = self.observed.subscribe();
         // A restore can change the stored state too.
-        let mut stored = datacenter.published.watch_peerings(Some(&self.peering.name));
+        let mut stored = peerings.published.watch_peerings(Some(&self.peering.name));
         loop {
             sleep(STATE_INTERVAL).await;
             let state = *observed.borrow_and_update();
@@ -256,7 +270,7 @@ impl Link {
                 }
                 Ok(())
             };
-            if datacenter.update_peering(&self.peering, &record).await.is_err() {
+            if peerings.update(&self.peering, &record).await.is_err() {
                 continue;
             }
             if state == Some(PeeringState::Terminated) {

@@ -12,6 +12,7 @@ use lictor_agent_core::listener_tls::VirtualHost;
 use lictor_identity::{KeyedChain, SpokenTls, Tls};
 use lictor_peering::names;
 use lictor_peering::wire::{self, Payload, SecretRequest, SecretResponse, StreamMessage, code};
+use lictor_rpc::SharedDatacenter;
 use lictor_rpc::datacenter::unexpected_answer;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
 use lictor_runtime::transport::Boxed;
@@ -22,10 +23,10 @@ use rustls::ServerConfig;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::Peerings;
 use super::grpc::{
     CONTENT_TYPE, Call, FRAME_BUDGET, HEADER_BYTES_MAX, LINGER, Receiver, SERVER_KEY, Sender, Status, WINDOW,
 };
-use crate::datacenter::ServerDatacenter;
 
 /// How long a connection may take to authenticate.
 const OPENING_LIMIT: Duration = Duration::from_secs(10);
@@ -43,20 +44,22 @@ pub(super) struct Certificate {
 }
 
 pub(super) struct Listener {
-    datacenter: Arc<ServerDatacenter>,
+    peerings: Arc<Peerings>,
+    /// Takes the exchange of a secret to the leader.
+    datacenter: SharedDatacenter,
     opening: Semaphore,
     opening_by_address: Arc<ConnLimit>,
 }
 
 impl VirtualHost for Listener {
     fn tls(&self, server_name: &str) -> Option<Arc<ServerConfig>> {
-        let datacenter = &self.datacenter;
-        names::trust_domain_of(server_name).filter(|_| datacenter.is_peering_enabled())?;
-        let store = datacenter.published.load();
+        let peerings = &self.peerings;
+        names::trust_domain_of(server_name).filter(|_| peerings.is_enabled())?;
+        let store = peerings.published.load();
         let is_own =
-            |ca: &&CaRecord| server_name == names::server_name(&datacenter.settings.datacenter, &ca.trust_domain);
+            |ca: &&CaRecord| server_name == names::server_name(&peerings.settings.datacenter, &ca.trust_domain);
         let ca = store.authority().filter(is_own)?;
-        let mut cached = datacenter.peerings.certificate.lock();
+        let mut cached = peerings.certificate.lock();
         if cached
             .as_ref()
             .is_none_or(|it| it.issuer != ca.intermediate_pem || it.issued.elapsed() > CERTIFICATE_AGE_MAX)
@@ -81,12 +84,12 @@ impl VirtualHost for Listener {
 }
 
 impl Listener {
-    pub(super) fn new(datacenter: Arc<ServerDatacenter>) -> Self {
-        Self { datacenter, opening: Semaphore::new(OPENING_MAX), opening_by_address: Arc::default() }
+    pub(super) fn new(peerings: Arc<Peerings>, datacenter: SharedDatacenter) -> Self {
+        Self { peerings, datacenter, opening: Semaphore::new(OPENING_MAX), opening_by_address: Arc::default() }
     }
 
     fn issue(&self, ca: &CaRecord, server_name: &str) -> Result<Arc<ServerConfig>, Box<dyn std::error::Error>> {
-        let ServerDatacenter { seal, settings, clock, rng, .. } = &*self.datacenter;
+        let Peerings { seal, settings, clock, rng, .. } = &*self.peerings;
         let ca = crate::leader::ca::opened(ca, seal)?;
         let (leaf, key) = ca.issue_for_peering(settings.datacenter.parse()?, server_name, seal, clock.now(), &**rng)?;
         let chain = KeyedChain::from_pem(&leaf.chain_pem, &key)?;
@@ -136,7 +139,7 @@ impl Listener {
         request: Request<RecvStream>,
         response: &mut SendResponse<Bytes>,
     ) -> Result<Option<oneshot::Receiver<()>>, Status> {
-        let datacenter = &self.datacenter;
+        let peerings = &self.peerings;
         let (request, body) = request.into_parts();
         let mut receiver = Receiver::new(body);
         let mut accept =
@@ -145,7 +148,7 @@ impl Listener {
             wire::EXCHANGE_SECRET => {
                 let SecretRequest { peer_id, secret } = receiver.opening().await?;
                 let command = ExtendedCommand::ExchangePeeringSecret(peer_id, Credential::new(secret));
-                let outcome = datacenter.execute_with_retries(&Credential::anonymous(), command).await?;
+                let outcome = self.datacenter.execute(&Credential::anonymous(), command).await?;
                 let ExtendedOutcome::Secret(Credential { secret }) = outcome else {
                     return Err(unexpected_answer().into());
                 };
@@ -158,20 +161,20 @@ impl Listener {
                 let Some(Payload::Open(open)) = receiver.opening::<StreamMessage>().await?.payload else {
                     return Err(Status::new(code::INVALID_ARGUMENT, "the first message must be Open"));
                 };
-                if !datacenter.consensus.is_leader() {
+                if !peerings.consensus.is_leader() {
                     // Consul's dialer recognizes this message.
                     return Err(Status::new(
                         code::FAILED_PRECONDITION,
                         "cannot establish a peering stream on a follower node",
                     ));
                 }
-                let peer = datacenter.authenticate_stream(&open).await?;
-                let mut links = datacenter.peerings.links.subscribe();
+                let peer = peerings.authenticate_stream(&open).await?;
+                let mut links = peerings.links.subscribe();
                 let running =
                     links.wait_for(|links| links.get(&peer).is_some_and(|link| link.peering.id == open.peer_id));
                 let link = running.await.map(|links| Arc::clone(&links[&peer])).map_err(Status::unavailable)?;
 
-                let key = datacenter.seal.peering_public_key().map_err(Status::unavailable)?.replace('\n', "|");
+                let key = peerings.seal.peering_public_key().map_err(Status::unavailable)?.replace('\n', "|");
                 let mut headers = HeaderMap::new();
                 headers.insert(SERVER_KEY, key.parse().map_err(Status::unavailable)?);
 

@@ -18,12 +18,12 @@ use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
+use super::Peerings;
 use super::exporter::Exporter;
 use super::grpc::{Call, LINGER, Receiver, SILENCE_LIMIT, Sender, Status};
 use super::importer::{self, ImportError};
 use super::links::Link;
 use super::rejections::Rejections;
-use crate::datacenter::ServerDatacenter;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// Unsent acknowledgements. It covers every resource of a peer, which may send them all before it reads.
@@ -35,7 +35,7 @@ const MESSAGE_COST: Duration = Duration::from_micros(100);
 const BYTE_COST: Duration = Duration::from_nanos(120);
 
 struct OpenStream<'a> {
-    datacenter: &'a ServerDatacenter,
+    peerings: &'a Peerings,
     link: &'a Link,
     /// What the peer has subscribed to.
     subscriptions: watch::Sender<BTreeSet<ResourceType>>,
@@ -44,15 +44,15 @@ struct OpenStream<'a> {
 }
 
 /// Serves a stream. `Ok` if either side has deleted the peering.
-pub(super) async fn run(datacenter: &ServerDatacenter, link: &Link, mut call: Call) -> Result<(), Status> {
+pub(super) async fn run(peerings: &Peerings, link: &Link, mut call: Call) -> Result<(), Status> {
     link.report("");
     if link.peering.dialing.is_some() {
-        importer::store_server_key(datacenter, link, call.server_key.as_ref()).await?;
+        importer::store_server_key(peerings, link, call.server_key.as_ref()).await?;
     }
 
     let (acknowledgements, unsent) = mpsc::channel(ACKNOWLEDGEMENTS_MAX);
     let stream = OpenStream {
-        datacenter,
+        peerings,
         link,
         subscriptions: watch::Sender::default(),
         acknowledgements,
@@ -67,18 +67,20 @@ pub(super) async fn run(datacenter: &ServerDatacenter, link: &Link, mut call: Ca
     let result = tokio::select! {
         result = stream.read(&mut call.receiver) => result,
         Err(status) = writing => Err(status),
-        () = async { link.deleted(datacenter).await; sleep(LINGER).await } => Ok(()),
-        () = restored(datacenter, link) => Err(Status::unavailable("a snapshot was restored, so the stream begins again")),
+        () = async { link.deleted(peerings).await; sleep(LINGER).await } => Ok(()),
+        () = restored(peerings, link) => {
+            Err(Status::unavailable("a snapshot was restored, so the stream begins again"))
+        }
     };
     call.sender.finish(result.as_ref().err());
-    let is_deleted = datacenter.peering(&link.peering.name).is_none_or(|stored| stored.state.is_closed());
+    let is_deleted = peerings.by_name(&link.peering.name).is_none_or(|stored| stored.state.is_closed());
     if is_deleted { Ok(()) } else { result }
 }
 
 /// Completes after a restore. The peer sends only changes, which would never repair the older imports.
-async fn restored(datacenter: &ServerDatacenter, link: &Link) {
-    let restored_at = || datacenter.published.look(|store| store.restored_at());
-    let mut watch = datacenter.published.watch_peerings(Some(&link.peering.name));
+async fn restored(peerings: &Peerings, link: &Link) {
+    let restored_at = || peerings.published.look(|store| store.restored_at());
+    let mut watch = peerings.published.watch_peerings(Some(&link.peering.name));
     let before = restored_at();
     while restored_at() == before {
         watch.changed().await;
@@ -87,13 +89,13 @@ async fn restored(datacenter: &ServerDatacenter, link: &Link) {
 
 impl OpenStream<'_> {
     async fn read(&self, receiver: &mut Receiver) -> Result<(), Status> {
-        let Self { datacenter, link, .. } = *self;
+        let Self { peerings, link, .. } = *self;
         loop {
             link.imports.ready().await;
             let silent = |_| Status::unavailable(format!("no message from the peer for {SILENCE_LIMIT:?}"));
             let frame = timeout(SILENCE_LIMIT, receiver.next(MESSAGE_BYTES_MAX)).await.map_err(silent)??;
             link.observe(PeeringState::Active);
-            link.status.lock().last_receive = Some(datacenter.now());
+            link.status.lock().last_receive = Some(peerings.now());
             let message = match frame {
                 Frame::Complete(message) => message,
                 Frame::Oversized(start) => {
@@ -107,7 +109,7 @@ impl OpenStream<'_> {
             };
             link.imports.charge(MESSAGE_COST + BYTE_COST * message.len() as u32);
             match StreamMessage::decode(message)?.payload {
-                Some(Payload::Response(response)) => match importer::apply(datacenter, link, &response).await {
+                Some(Payload::Response(response)) => match importer::apply(peerings, link, &response).await {
                     Ok(()) => self.acknowledge(response, None)?,
                     Err(ImportError::Rejected(cause)) => self.acknowledge(response, Some(cause.to_string()))?,
                     // The peer sends nothing twice, except on a new stream.
@@ -121,7 +123,7 @@ impl OpenStream<'_> {
                     let kind = ResourceType::of_url(&request.type_url);
                     self.subscriptions.send_if_modified(|kinds| kind.is_some_and(|kind| kinds.insert(kind)));
                 }
-                Some(Payload::Heartbeat(())) => link.status.lock().last_heartbeat = Some(datacenter.now()),
+                Some(Payload::Heartbeat(())) => link.status.lock().last_heartbeat = Some(peerings.now()),
                 Some(Payload::Terminated(())) => return Ok(()),
                 // A message of a later version.
                 Some(Payload::Open(_)) | None => {}
@@ -163,7 +165,7 @@ impl OpenStream<'_> {
         sender: &mut Sender,
         mut acknowledgements: mpsc::Receiver<Request>,
     ) -> Result<Infallible, Status> {
-        let Self { datacenter, link, .. } = *self;
+        let Self { peerings, link, .. } = *self;
         let dialing = link.peering.dialing.as_ref();
         for kind in ResourceType::ALL {
             if kind != ResourceType::ServerAddresses || dialing.is_some() {
@@ -174,8 +176,8 @@ impl OpenStream<'_> {
         }
         let mut heartbeats = interval(HEARTBEAT_INTERVAL);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut exporter = Exporter::new(datacenter, link, self.subscriptions.subscribe());
-        let mut deleted = std::pin::pin!(link.deleted(datacenter));
+        let mut exporter = Exporter::new(peerings, link, self.subscriptions.subscribe());
+        let mut deleted = std::pin::pin!(link.deleted(peerings));
         let mut nonce = 0;
         loop {
             let payload = tokio::select! {
@@ -191,7 +193,7 @@ impl OpenStream<'_> {
                 }
             };
             sender.send(&StreamMessage::from(payload)).await?;
-            link.status.lock().last_send = Some(datacenter.now());
+            link.status.lock().last_send = Some(peerings.now());
         }
         sender.send(&StreamMessage::from(Payload::Terminated(()))).await?;
         std::future::pending().await

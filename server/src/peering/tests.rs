@@ -1,6 +1,7 @@
 //! A scripted peer dials a server, in simulated time.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use lictor_agent_core::listener_tls::VirtualHost;
 use lictor_peering::export::{self, Resource};
@@ -9,11 +10,13 @@ use lictor_peering::limits::MESSAGE_BYTES_MAX;
 use lictor_peering::token::Token;
 use lictor_peering::wire::{self, Open, Payload, SecretRequest, SecretResponse, StreamMessage, code};
 use lictor_peering::{PeeringCommand, PeeringState, Verb};
+use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
 use lictor_runtime::Stream;
+use lictor_types::Credential;
 use prost::Message;
 use serde_json::json;
 use tokio::io::AsyncReadExt;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::grpc::{Call, Status};
 use super::*;
@@ -52,7 +55,8 @@ impl Acceptor {
 
     fn connect(&self) -> Stream {
         let (near, far) = tokio::io::duplex(64 * 1024);
-        let listener = listener::Listener::new(Arc::clone(&self.core.datacenter));
+        let datacenter = &self.core.datacenter;
+        let listener = listener::Listener::new(Arc::clone(&datacenter.peerings), datacenter.clone());
         self.tasks.spawn(async move { listener.serve(Box::new(far), Ipv4Addr::LOCALHOST.into()).await });
         Box::new(near)
     }
@@ -74,7 +78,7 @@ impl Acceptor {
     }
 
     fn state(&self) -> PeeringState {
-        self.core.datacenter.peering("east").unwrap().state
+        self.core.datacenter.peerings.by_name("east").unwrap().state
     }
 
     fn ports(&self) -> Vec<u16> {
@@ -146,7 +150,7 @@ async fn stranger_gets_ten_seconds_and_four_kibibytes() {
 async fn rejected_resource_leaves_the_last_good_value_and_the_stream() {
     let acceptor = Acceptor::start().await;
     let mut call = acceptor.peer().await;
-    let own = acceptor.core.datacenter.own_bundle().unwrap();
+    let own = acceptor.core.datacenter.peerings.own_bundle().unwrap();
     let bundle = |domain: &str| export::trust_bundle(TrustBundle { trust_domain: domain.into(), ..own.clone() });
     assert_eq!(offer(&mut call, web(1)).await + &offer(&mut call, bundle("a.consul")).await, "");
     for (resource, cause) in [

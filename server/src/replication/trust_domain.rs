@@ -78,7 +78,7 @@ mod tests {
 
     async fn confirm(server: &Core, value: &str) {
         let command = KvCommand { verb: KvVerb::Set, key: CONFIRMED.into(), value: value.into(), flags: 0 };
-        server.datacenter.carry_out(LeaderTask::Replicate, Command::Kv(command)).await.unwrap();
+        server.datacenter.writer.carry_out(LeaderTask::Replicate, Command::Kv(command)).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

@@ -39,7 +39,7 @@ pub(super) async fn inquire(
         }
         (PeerIdentity::ServerElsewhere { .. }, None) => {
             // As for other reads of a remote datacenter, an unknown token is anonymous.
-            let is_unknown = datacenter.resolve(&credential).is_err();
+            let is_unknown = datacenter.permissions.resolve(&credential).is_err();
             datacenter.inquire_here(&if is_unknown { Default::default() } else { credential }, query, options).await
         }
         (PeerIdentity::Client { .. } | PeerIdentity::Server, None) => {

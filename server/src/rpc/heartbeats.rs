@@ -168,7 +168,7 @@ impl HeartbeatStream {
             datacenter.sidecars.record(&self.node);
             // Only here do the reports stand in for the heartbeats, whose interval the leader otherwise relies on.
             notice.has_long_interval = self.takes_long_interval && !datacenter.heard.interval_extension().is_zero();
-            datacenter.heard.acknowledgement(*datacenter.load.is_led.borrow()).ok_or_else(ApiError::no_leader)
+            datacenter.heard.acknowledgement(datacenter.cluster.was_led_at_last_poll()).ok_or_else(ApiError::no_leader)
         } else {
             let (result, via) = relay::observe(self.forward_keepalive()).await;
             notice.is_relayed |= via.is_some();

@@ -144,7 +144,7 @@ impl Handler for RpcHandler {
                     PeerIdentity::ServerElsewhere { datacenter: theirs },
                     RequestBody::Operate(Operation::SignIntermediate(csr)),
                 ) => {
-                    let signed = datacenter.sign_intermediate(&request.credential, theirs, csr).await;
+                    let signed = datacenter.signer.sign_intermediate(&request.credential, theirs, csr).await;
                     Some(signed.map(|signed| Report::Intermediate(Box::new(signed))))
                 }
                 _ => None,
@@ -180,7 +180,7 @@ impl Handler for RpcHandler {
     }
 
     fn traffic(&self, peer: PeerIdentity, request: TrafficRequest) -> Boxed<'_, TrafficResponse> {
-        Box::pin(self.datacenter.serve_traffic(peer, request))
+        Box::pin(self.datacenter.traffic.serve(peer, request))
     }
 
     fn stream(&self, peer: PeerIdentity, requests: Requests) -> Option<Responses> {
@@ -223,7 +223,7 @@ async fn sign_agent(
     node: &str,
     csr: &[u8],
 ) -> Result<LeafCertificate, ApiError> {
-    let leaf = datacenter.sign_agent_certificate(datacenter.namespace_of(credential), node, csr).await?;
+    let leaf = datacenter.signer.sign_agent_certificate(datacenter.namespaces.by_token(credential), node, csr).await?;
     let node: NodeName = node.parse().map_err(|error| ApiError::bad_request(format!("{error}")))?;
     datacenter.operate_anywhere(credential, Operation::RenewLogin(node)).await?;
     Ok(leaf)

@@ -47,7 +47,7 @@ impl ServerDatacenter {
 
     fn substitute(&self, credential: &Credential, query: &Query) -> Option<Substitute> {
         let service = upstream(query)?;
-        let rules = self.resolve(credential).ok()?;
+        let rules = self.permissions.resolve(credential).ok()?;
         let store = self.published.load();
         let caller = store.token_of(rules.accessor_id()?)?;
         let is_workload = caller.login_node.is_some() && !caller.service_identities.is_empty();
@@ -55,7 +55,10 @@ impl ServerDatacenter {
             return None;
         }
         let mut rows = [AclRow::Token(Box::new(store.token_of(UPSTREAM_TOKEN)?.clone()))];
-        self.unseal_acl(&mut rows).inspect_err(|error| tracing::warn!(%error, "cannot use the upstream token")).ok()?;
+        self.acls
+            .unseal_acl(&mut rows)
+            .inspect_err(|error| tracing::warn!(%error, "cannot use the upstream token"))
+            .ok()?;
         let [AclRow::Token(token)] = rows else { return None };
         Some(Substitute {
             credential: Credential::new(token.secret),
@@ -98,7 +101,7 @@ mod tests {
         let (lookup, sealed_secret) =
             (datacenter.seal.token_lookup(secret), seal_secret(&datacenter.seal, secret).unwrap());
         let command = Command::TokenSet(Box::new(Token { lookup, sealed_secret, ..token }));
-        datacenter.carry_out(LeaderTask::Login, command).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Login, command).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

@@ -16,11 +16,10 @@ use lictor_types::json::Opaque;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::State;
 use super::response::{self, Rejection};
+use super::{Oidc, State};
 use crate::acl::jwt::{self, Published, is_confidential};
 use crate::acl::login::Outsider;
-use crate::datacenter::ServerDatacenter;
 
 /// Timeout of a request for the userinfo that only names the user.
 const NAME_LIMIT: Duration = Duration::from_secs(2);
@@ -74,7 +73,7 @@ enum ClientAuth {
 
 /// The provider of one login.
 pub(super) struct Provider<'a> {
-    datacenter: &'a ServerDatacenter,
+    oidc: &'a Oidc,
     resolver: &'a Resolver,
     state: &'a State,
     config: Config,
@@ -83,12 +82,8 @@ pub(super) struct Provider<'a> {
 
 impl<'a> Provider<'a> {
     /// Fails unless the login's redirect is allowed.
-    pub(super) fn of(
-        datacenter: &'a ServerDatacenter,
-        method: &AuthMethod,
-        state: &'a State,
-    ) -> Result<Self, ApiError> {
-        let resolver = datacenter.logins.resolver.as_ref().ok_or_else(|| failed("this server has no DNS resolver"))?;
+    pub(super) fn of(oidc: &'a Oidc, method: &AuthMethod, state: &'a State) -> Result<Self, ApiError> {
+        let resolver = oidc.logins.resolver.as_ref().ok_or_else(|| failed("this server has no DNS resolver"))?;
         let config: Config = jwt::decode(&method.config).map_err(ApiError::failed)?;
         if !config.redirect_uris.contains(&state.redirect_uri) {
             let uri = &state.redirect_uri;
@@ -100,13 +95,13 @@ impl<'a> Provider<'a> {
         if jwt.bound_audiences.is_empty() {
             jwt.bound_audiences.push(config.client_id.clone());
         }
-        Ok(Self { datacenter, resolver, state, config, jwt })
+        Ok(Self { oidc, resolver, state, config, jwt })
     }
 
     pub(super) async fn auth_url(&self, signed_state: &str) -> Result<String, ApiError> {
         let discovered = self.discover().await?;
         let url = endpoint("authorization", discovered.endpoints.authorization_endpoint.as_deref())?;
-        let challenge = digest(&SHA256, self.state.verifier(&self.datacenter.seal).as_bytes());
+        let challenge = digest(&SHA256, self.state.verifier(&self.oidc.seal).as_bytes());
         let scopes = self.config.scopes.iter().map(String::as_str).filter(|it| *it != "openid");
         let query = form(&[
             ("response_type", "code"),
@@ -127,7 +122,7 @@ impl<'a> Provider<'a> {
         let discovered = self.discover().await?;
         let tokens = self.exchange(&discovered, code).await?;
         let id_token = string(&tokens, "id_token").ok_or_else(|| failed("it returned no ID token"))?;
-        let ServerDatacenter { logins, clock, .. } = self.datacenter;
+        let Oidc { logins, clock, .. } = self.oidc;
         let claims = jwt::verified_claims(self.resolver, &logins.keys, &self.jwt, id_token, clock.now()).await?;
         check_claims(&self.config, &self.state.nonce, &claims)?;
 
@@ -158,7 +153,7 @@ impl<'a> Provider<'a> {
         let is_signed = response::header(&response, "content-type").starts_with("application/jwt");
         let user = if is_signed && response.status().is_success() {
             let token = String::from_utf8_lossy(response.body());
-            jwt::signed_claims(self.resolver, &self.datacenter.logins.keys, &self.jwt, &token).await?.0
+            jwt::signed_claims(self.resolver, &self.oidc.logins.keys, &self.jwt, &token).await?.0
         } else {
             response::read(&uri, &response).map_err(|rejection| rejection.report(&[access_token]))?
         };
@@ -171,9 +166,9 @@ impl<'a> Provider<'a> {
 
     async fn discover(&self) -> Result<Arc<Published>, ApiError> {
         let source = self.jwt.source();
-        match self.datacenter.logins.keys.cached(&source) {
+        match self.oidc.logins.keys.cached(&source) {
             Some(cached) => Ok(cached),
-            None => self.datacenter.logins.keys.refresh(self.resolver, &source).await.map_err(failed),
+            None => self.oidc.logins.keys.refresh(self.resolver, &source).await.map_err(failed),
         }
     }
 
@@ -213,7 +208,7 @@ impl<'a> Provider<'a> {
         auth: ClientAuth,
     ) -> Result<Result<Claims, Rejection>, ApiError> {
         let Config { client_id, client_secret, .. } = &self.config;
-        let verifier = self.state.verifier(&self.datacenter.seal);
+        let verifier = self.state.verifier(&self.oidc.seal);
         let mut fields = vec![
             ("grant_type", "authorization_code"),
             ("code", code),

@@ -56,7 +56,7 @@ pub(crate) async fn run(datacenter: Arc<ServerDatacenter>) {
 async fn until_leader_is_silent(datacenter: &ServerDatacenter) {
     loop {
         sleep(STATUS_INTERVAL).await;
-        if !datacenter.is_led() {
+        if !datacenter.cluster.is_led() {
             return;
         }
     }
@@ -75,15 +75,15 @@ async fn until_leader_is_unreachable(datacenter: &ServerDatacenter) {
 async fn reaches_leader(datacenter: &ServerDatacenter) -> bool {
     let (anonymous, status) = (Credential::anonymous(), RequestBody::Operate(Operation::Status));
     datacenter.consensus.is_leader()
-        || datacenter.call_leader(&anonymous, status, Instant::now() + PROBE_LIMIT).await.is_ok()
+        || datacenter.cluster.call_leader(&anonymous, status, Instant::now() + PROBE_LIMIT).await.is_ok()
 }
 
 /// The read barrier also proves that this server has caught up, so it stays on the relay until then.
 async fn until_direct_path_works(datacenter: &ServerDatacenter) {
     loop {
-        if datacenter.is_led()
+        if datacenter.cluster.is_led()
             && reaches_leader(datacenter).await
-            && matches!(timeout(PROBE_LIMIT, datacenter.fresh()).await, Ok(Ok(())))
+            && matches!(timeout(PROBE_LIMIT, datacenter.cluster.fresh()).await, Ok(Ok(())))
         {
             return;
         }
@@ -104,7 +104,7 @@ async fn maintain_route(datacenter: &ServerDatacenter) {
             None => false,
         };
         // A server that has not joined a cluster has no leader to be cut off from.
-        if !is_working && datacenter.is_member() {
+        if !is_working && datacenter.cluster.is_member() {
             let found = search(datacenter, failed_searches).await;
             failed_searches = if found.is_some() { 0 } else { failed_searches + 1 };
             replace_route(datacenter, current.as_deref(), found);

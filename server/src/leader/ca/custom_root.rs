@@ -8,11 +8,11 @@ use lictor_types::ApiError;
 use lictor_types::ca::{CaSettings, GivenRoot};
 use zeroize::Zeroizing;
 
+use super::issuer::Issuers;
 use super::{SEAL_CONTEXT_ROOT, opened, shape};
-use crate::datacenter::ServerDatacenter;
 use crate::operations::stored_ca;
 
-impl ServerDatacenter {
+impl Issuers {
     /// Prepares CA settings for the Raft log. The root is included only if it changed.
     pub(crate) fn prepared_ca_settings(&self, mut settings: CaSettings) -> Result<CaSettings, ApiError> {
         let store = self.published.load();

@@ -8,11 +8,15 @@
 //! - Only a verified chain is stored, and only a configuration of Vault that has worked.
 //! - Each step follows from stored state, so a new leader continues.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use lictor_agent_core::serf::Pools;
 use lictor_config::ca::VaultConfig;
-use lictor_identity::{MeshCa, bundle, certificate_facts};
+use lictor_identity::{MeshCa, SealKey, bundle, certificate_facts};
+use lictor_runtime::{Clock, Resolver, Rng};
 use lictor_state::access::{Authorized, LeaderTask};
+use lictor_state::published::Published;
 use lictor_state::{ExtendedChange, Store};
 use lictor_types::ca::{CaRecord, CaSettings};
 use lictor_types::error::ErrorKind;
@@ -22,20 +26,69 @@ use serde_json::json;
 
 use super::vault::{Purpose, Vault};
 use super::{SEAL_CONTEXT_ROOT, failed, is_issued, opened};
-use crate::datacenter::ServerDatacenter;
+use crate::cluster::Cluster;
+use crate::datacenter::ServerSettings;
+use crate::datacenter::writer::RaftWriter;
+use crate::features::Features;
 use crate::operations::stored_ca;
+use crate::options::ServerOptions;
+use crate::permissions::Permissions;
+use crate::shared::Shared;
+use crate::wan::OtherDatacenters;
 
 const SEAL_CONTEXT_VAULT: &[u8] = b"mesh-authority/vault";
 
-impl ServerDatacenter {
-    pub(crate) async fn execute_issuer(&self, credential: &Credential, command: IssuerCommand) -> Result<(), ApiError> {
-        self.fresh().await?;
-        self.wait_for_setup().await;
-        self.require(credential, &[Requirement::write(Resource::Operator, "")])?;
-        self.store_issuer(self.issuer_change(command).await?).await
+/// Verifies and stores what certifies the mesh CA from outside: a custom root, Vault, or any other issuer.
+pub(crate) struct Issuers {
+    /// Resolves the address of Vault.
+    resolver: Option<Resolver>,
+    cluster: Arc<Cluster>,
+    permissions: Arc<Permissions>,
+    writer: Arc<RaftWriter>,
+    features: Arc<Features>,
+    pub(super) published: Arc<Published>,
+    pools: Arc<Pools>,
+    remote_datacenters: Arc<OtherDatacenters>,
+    pub(super) seal: Arc<SealKey>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) rng: Arc<dyn Rng>,
+    pub(super) settings: Arc<ServerSettings>,
+    options: Arc<ServerOptions>,
+}
+
+impl Issuers {
+    pub(crate) fn new(
+        shared: &Shared,
+        cluster: &Arc<Cluster>,
+        permissions: &Arc<Permissions>,
+        writer: &Arc<RaftWriter>,
+        features: &Arc<Features>,
+    ) -> Self {
+        Self {
+            resolver: shared.logins.resolver.clone(),
+            cluster: Arc::clone(cluster),
+            permissions: Arc::clone(permissions),
+            writer: Arc::clone(writer),
+            features: Arc::clone(features),
+            published: Arc::clone(&shared.published),
+            pools: Arc::clone(&shared.pools),
+            remote_datacenters: Arc::clone(&shared.remote_datacenters),
+            seal: Arc::clone(&shared.seal),
+            clock: Arc::clone(&shared.clock),
+            rng: Arc::clone(&shared.rng),
+            settings: Arc::clone(&shared.settings),
+            options: Arc::clone(&shared.options),
+        }
     }
 
-    pub(super) async fn issuer_change(&self, command: IssuerCommand) -> Result<IssuerChange, ApiError> {
+    pub(crate) async fn execute(&self, credential: &Credential, command: IssuerCommand) -> Result<(), ApiError> {
+        self.cluster.fresh().await?;
+        self.cluster.wait_for_setup().await;
+        self.permissions.require(credential, &[Requirement::write(Resource::Operator, "")])?;
+        self.store(self.change_for(command).await?).await
+    }
+
+    pub(super) async fn change_for(&self, command: IssuerCommand) -> Result<IssuerChange, ApiError> {
         self.options.require_mesh()?;
         if let Some(primary) = &self.settings.primary {
             return Err(ApiError::bad_request(format!(
@@ -44,7 +97,7 @@ impl ServerDatacenter {
         }
         let store = self.published.load();
         if store.issuer_index().0 == 0 {
-            self.require_feature(issuer::FEATURE, "an outside issuer").await?;
+            self.features.require(issuer::FEATURE, "an outside issuer").await?;
         }
         let record = stored_ca(&store)?;
         let settings = record.settings.clone().unwrap_or_default();
@@ -63,7 +116,7 @@ impl ServerDatacenter {
                 }
                 // A retry must not invalidate a request that is at its issuer.
                 if issuer.request.as_ref().is_none_or(|it| new_key && it.sealed_key == record.sealed_root_key) {
-                    issuer.request = Some(self.issuer_request(record, &settings, new_key)?);
+                    issuer.request = Some(self.new_request(record, &settings, new_key)?);
                 }
                 change.issuer = Some(issuer);
             }
@@ -106,8 +159,8 @@ impl ServerDatacenter {
 
         let is_same_engine = stored.as_ref().is_some_and(|stored| engine_of(stored) == engine_of(&config));
         let purpose = if is_same_engine { Purpose::NewSettings } else { Purpose::NewEngine };
-        let mut request = self.issuer_request(record, settings, false)?;
-        let signed = Vault::new(self, &config)?.sign(&request.csr_pem, settings, purpose).await?;
+        let mut request = self.new_request(record, settings, false)?;
+        let signed = self.vault(&config)?.sign(&request.csr_pem, settings, purpose).await?;
         let warnings = self.accept_chain(record, settings, &mut request, &signed.chain).await?;
 
         // For a new token, the signature has only proved its policy.
@@ -125,7 +178,7 @@ impl ServerDatacenter {
     }
 
     /// A renewal retains the key unless `new_key` is set, so no proxy or peer has to learn a root.
-    pub(super) fn issuer_request(
+    pub(super) fn new_request(
         &self,
         record: &CaRecord,
         settings: &CaSettings,
@@ -159,7 +212,8 @@ impl ServerDatacenter {
         // It is stored unsealed, and a leader of 0.4.0 reads only plain PEM.
         let chain = bundle::to_pem(chain.as_bytes()).map_err(|cause| rejected(&cause))?;
         let (next, warnings) = self.issued_ca(record, settings, request, &chain)?;
-        if matches!(self.list_datacenters().await, Report::Datacenters(all) if all.len() > 1) {
+        let datacenters = self.remote_datacenters.list(&self.pools, &self.settings.datacenter).await;
+        if matches!(datacenters, Report::Datacenters(all) if all.len() > 1) {
             next.check_room_for_secondaries().map_err(|cause| rejected(&cause))?;
         }
 
@@ -181,24 +235,24 @@ impl ServerDatacenter {
             .map_err(|cause| rejected(&cause))
     }
 
-    pub(super) async fn store_issuer(&self, change: IssuerChange) -> Result<(), ApiError> {
+    pub(super) async fn store(&self, change: IssuerChange) -> Result<(), ApiError> {
         let change = Authorized::system(LeaderTask::Authority, ExtendedChange::Issuer(Box::new(change)));
-        let is_applied = self.propose_extended(change).await?;
+        let is_applied = self.writer.propose_extended(change).await?;
         is_applied.then_some(()).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, "the issuer has just changed"))
+    }
+
+    pub(super) fn vault<'a>(&'a self, config: &'a VaultConfig) -> Result<Vault<'a>, ApiError> {
+        Vault::new(self.resolver.as_ref(), config)
     }
 
     pub(super) fn vault_of(&self, issuer: &Issuer) -> Result<Option<VaultConfig>, ApiError> {
         if issuer.sealed_vault.is_empty() {
             return Ok(None);
         }
-        self.unsealed_vault(&issuer.sealed_vault).map(Some)
+        unsealed_vault(&self.seal, &issuer.sealed_vault).map(Some)
     }
 
-    pub(crate) fn unsealed_vault(&self, sealed: &[u8]) -> Result<VaultConfig, ApiError> {
-        decode_vault(&self.seal.unseal(sealed, SEAL_CONTEXT_VAULT).map_err(|error| failed(&error))?)
-    }
-
-    pub(crate) fn issuer_status(&self, store: &Store) -> Result<Option<Box<IssuerStatus>>, ApiError> {
+    pub(crate) fn status(&self, store: &Store) -> Result<Option<Box<IssuerStatus>>, ApiError> {
         let Some(issuer) = store.issuer().filter(|_| self.settings.primary.is_none()) else { return Ok(None) };
         let record = stored_ca(store)?;
         let vault = self.vault_of(issuer)?;
@@ -240,6 +294,11 @@ pub(super) fn logged(warnings: Vec<String>) -> Option<Vec<String>> {
 fn engine_of(config: &VaultConfig) -> [&str; 2] {
     let namespace = if config.root_namespace.is_empty() { &config.namespace } else { &config.root_namespace };
     [namespace, &config.root_path].map(|path| path.trim_matches('/'))
+}
+
+/// Unseals the stored settings of Vault.
+pub(crate) fn unsealed_vault(seal: &SealKey, sealed: &[u8]) -> Result<VaultConfig, ApiError> {
+    decode_vault(&seal.unseal(sealed, SEAL_CONTEXT_VAULT).map_err(|error| failed(&error))?)
 }
 
 /// Another agent has sent it, so it is validated again.

@@ -10,7 +10,7 @@ use lictor_types::issuer::{Issuer, IssuerChange, IssuerCommand, IssuerRequest, P
 use tokio::time::{Instant, sleep};
 
 use super::issuer::{logged, renewal_time};
-use super::vault::{Purpose, Vault};
+use super::vault::Purpose;
 use super::{LOOK_INTERVAL, ROOT_PROPAGATION, is_same_root, replace, replacement, sealed};
 use crate::datacenter::ServerDatacenter;
 use crate::operations::stored_ca;
@@ -90,9 +90,9 @@ impl Renewal {
         self.configured = Some(configured.clone());
 
         let (settings, provider) = configured;
-        let change = datacenter.issuer_change(IssuerCommand::Configure(settings, provider)).await;
+        let change = datacenter.issuers.change_for(IssuerCommand::Configure(settings, provider)).await;
         self.backoff.observe(&change);
-        datacenter.store_issuer(change?).await
+        datacenter.issuers.store(change?).await
     }
 
     /// Stores a failure too, for the status.
@@ -124,7 +124,7 @@ impl Renewal {
 
         let not_after = change.replacement.as_ref().map(|replacement| replacement.record.root.not_after.clone());
         change.issuer = Some(issuer);
-        datacenter.store_issuer(change).await?;
+        datacenter.issuers.store(change).await?;
         if let Some(not_after) = not_after {
             tracing::info!(not_after, "the issuer's certificate for the mesh CA is active");
         }
@@ -134,9 +134,9 @@ impl Renewal {
     async fn renew_token(&mut self, datacenter: &ServerDatacenter, issuer: &Issuer) -> Result<(), ApiError> {
         self.token_due.take_if(|(sealed, due)| *sealed != issuer.sealed_vault || *due <= Instant::now());
         if self.token_due.is_none()
-            && let Some(config) = datacenter.vault_of(issuer)?
+            && let Some(config) = datacenter.issuers.vault_of(issuer)?
         {
-            let lifetime = Vault::new(datacenter, &config)?.renew_token().await?;
+            let lifetime = datacenter.issuers.vault(&config)?.renew_token().await?;
             let delay = lifetime.map_or(LOOK_INTERVAL, |it| (it / 3).clamp(Duration::from_secs(1), LOOK_INTERVAL));
             self.token_due = Some((issuer.sealed_vault.clone(), Instant::now() + delay));
         }
@@ -148,7 +148,7 @@ impl Renewal {
 fn open_request(datacenter: &ServerDatacenter, record: &CaRecord, issuer: &mut Issuer) -> Result<(), ApiError> {
     let settings = record.settings.clone().unwrap_or_default();
     if renewal_time(record).is_none_or(|due| due <= datacenter.clock.now()) || record.root_differs(&settings) {
-        issuer.request = Some(datacenter.issuer_request(record, &settings, false)?);
+        issuer.request = Some(datacenter.issuers.new_request(record, &settings, false)?);
     }
 
     Ok(())
@@ -160,11 +160,13 @@ async fn request_signature(
     record: &CaRecord,
     issuer: &mut Issuer,
 ) -> Result<(), ApiError> {
-    let (Some(config), Some(request)) = (datacenter.vault_of(issuer)?, &mut issuer.request) else { return Ok(()) };
+    let (Some(config), Some(request)) = (datacenter.issuers.vault_of(issuer)?, &mut issuer.request) else {
+        return Ok(());
+    };
     let settings = record.settings.clone().unwrap_or_default();
 
-    let signed = Vault::new(datacenter, &config)?.sign(&request.csr_pem, &settings, Purpose::Renewal).await?;
-    let warnings = datacenter.accept_chain(record, &settings, request, &signed.chain).await?;
+    let signed = datacenter.issuers.vault(&config)?.sign(&request.csr_pem, &settings, Purpose::Renewal).await?;
+    let warnings = datacenter.issuers.accept_chain(record, &settings, request, &signed.chain).await?;
     issuer.warnings = logged([signed.warnings, warnings].concat());
     Ok(())
 }
@@ -180,7 +182,8 @@ async fn activate(
     let settings = record.settings.clone().unwrap_or_default();
 
     // The chain of a restored snapshot may have expired.
-    let verified = datacenter.issued_ca(record, &settings, request, &chain).inspect_err(|_| request.chain_pem = None);
+    let verified =
+        datacenter.issuers.issued_ca(record, &settings, request, &chain).inspect_err(|_| request.chain_pem = None);
     let next = sealed(&datacenter.seal, &verified?.0)?;
     if !is_same_root(&record.root, &next.root) {
         replace(datacenter, record, record.clone(), vec![next.root.clone()]).await?;
@@ -230,7 +233,7 @@ mod tests {
         let server = testing::start(None, seal.clone(), Founding::default()).await;
         let datacenter = &server.datacenter;
         let external = IssuerCommand::Configure(CaSettings::default(), Provider::External);
-        datacenter.execute_issuer(&Credential::anonymous(), external).await.unwrap();
+        datacenter.issuers.execute(&Credential::anonymous(), external).await.unwrap();
         sleep(INTERVAL).await;
 
         let store = server.state();
@@ -244,7 +247,7 @@ mod tests {
         let (next, _) = present.with_issued(&chain, &request.key_pem, DAY, installed, &SystemRng).unwrap();
         let mut change = IssuerChange::new(store.issuer_index(), Some(Issuer::default()));
         change.replacement = Some(replacement(datacenter, record, sealed(&seal, &next).unwrap(), Vec::new()));
-        datacenter.store_issuer(change).await.unwrap();
+        datacenter.issuers.store(change).await.unwrap();
 
         for is_due in [false, true] {
             sleep(Duration::from_secs(45)).await;

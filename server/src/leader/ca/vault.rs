@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use lictor_config::ca::{KEY_TYPE, VaultAuth, VaultConfig};
+use lictor_runtime::Resolver;
 use lictor_types::ApiError;
 use lictor_types::ca::CaSettings;
 use lictor_types::json::null_is_default;
@@ -18,7 +19,6 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::datacenter::ServerDatacenter;
 use api::{Api, Reply, VaultError};
 
 /// Timeout of an operation with its login. With the revocation, it is below the time that a follower waits for the leader.
@@ -79,8 +79,8 @@ struct Engine<'a> {
 }
 
 impl<'a> Vault<'a> {
-    pub(super) fn new(datacenter: &'a ServerDatacenter, config: &'a VaultConfig) -> Result<Self, ApiError> {
-        let resolver = datacenter.logins.resolver.as_ref().ok_or_else(|| failed("this server has no DNS resolver"))?;
+    pub(super) fn new(resolver: Option<&'a Resolver>, config: &'a VaultConfig) -> Result<Self, ApiError> {
+        let resolver = resolver.ok_or_else(|| failed("this server has no DNS resolver"))?;
         Ok(Self { config, api: Api::new(resolver, config).map_err(failed)? })
     }
 

@@ -15,7 +15,7 @@ pub(crate) async fn store(
     credential: &Credential,
     config: Option<String>,
 ) -> Result<(), ApiError> {
-    datacenter.require(credential, &[Requirement::write(Resource::Operator, "")])?;
+    datacenter.permissions.require(credential, &[Requirement::write(Resource::Operator, "")])?;
     if config.as_ref().is_some_and(|config| config.len() > BYTES_MAX) {
         return Err(ApiError::bad_request(format!("the CA's Config has more than {BYTES_MAX} bytes")));
     }
@@ -23,10 +23,10 @@ pub(crate) async fn store(
         return Ok(());
     }
 
-    if !datacenter.common_features().await.contains(FEATURE) {
+    if !datacenter.features.common().await.contains(FEATURE) {
         return Err(ApiError::failed("a server is unreachable, or runs a release before 0.5.0"));
     }
 
     let change = Authorized::system(LeaderTask::Authority, ExtendedChange::WrittenCaConfig(config));
-    datacenter.propose_extended(change).await.map(drop)
+    datacenter.writer.propose_extended(change).await.map(drop)
 }

@@ -23,7 +23,8 @@ use lictor_types::{
 use tokio::time::Instant;
 
 use super::silence::LeaderState;
-use crate::datacenter::{LEADER_SILENT_AFTER, ServerDatacenter};
+use crate::cluster::LEADER_SILENT_AFTER;
+use crate::datacenter::ServerDatacenter;
 use crate::leader::{RETRY_INTERVAL, catalog};
 
 /// A failed node that is a pod is forgotten after this long.
@@ -77,7 +78,7 @@ struct Progress {
 /// Keeps the catalog's nodes in sync with the members while this server is the leader.
 pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
     // The previous leader's last entries may not be applied yet, and may add or fail members.
-    while datacenter.fresh().await.is_err() {
+    while datacenter.cluster.fresh().await.is_err() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     let (table, mut progress, mut learnt_at) = (&datacenter.members, Progress::default(), None);
@@ -133,7 +134,7 @@ fn leader_state(datacenter: &ServerDatacenter) -> LeaderState {
     let contacts = datacenter.consensus.status().progress.into_values().filter_map(|progress| progress.contact);
     LeaderState {
         // A leader without a quorum acknowledges no keepalive.
-        is_busy: datacenter.load.is_busy() || !datacenter.is_led(),
+        is_busy: datacenter.load.is_busy() || !datacenter.cluster.is_led(),
         followers: contacts.filter(|age| *age < LEADER_SILENT_AFTER).count(),
     }
 }
@@ -142,7 +143,7 @@ fn leader_state(datacenter: &ServerDatacenter) -> LeaderState {
 async fn end_sessions(datacenter: &ServerDatacenter, ids: Vec<String>) {
     let Some(first) = ids.first() else { return };
     tracing::warn!(sessions = ids.len(), first, "ending the sessions of silent pods");
-    if let Err(error) = datacenter.carry_out(LeaderTask::ExpireSessions, Command::SessionsExpire(ids)).await {
+    if let Err(error) = datacenter.writer.carry_out(LeaderTask::ExpireSessions, Command::SessionsExpire(ids)).await {
         tracing::warn!(%error, "failed to end the sessions of silent pods; retrying");
     }
 }
@@ -252,7 +253,7 @@ async fn reconcile_one(
         && has_login
         && let Some(node) = registration(datacenter, &Member { status: MemberStatus::Left, ..member.clone() })
     {
-        datacenter.carry_out(LeaderTask::Reconcile, Command::Register(Box::new(node))).await?;
+        datacenter.writer.carry_out(LeaderTask::Reconcile, Command::Register(Box::new(node))).await?;
     }
     let command = if gone {
         let known = catalog::of_node(&datacenter.published.load(), &member.name).is_some();
@@ -270,7 +271,7 @@ async fn reconcile_one(
     };
     let reconciled = if command.is_some() { Reconciled::Written } else { Reconciled::Unchanged };
     if let Some(command) = command {
-        datacenter.carry_out(LeaderTask::Reconcile, command).await?;
+        datacenter.writer.carry_out(LeaderTask::Reconcile, command).await?;
         if !gone && member.status == MemberStatus::Failed && !member.is_server() {
             datacenter.server_metrics.members_failed.increment();
         }
@@ -304,7 +305,7 @@ async fn declare_predecessor_failed(datacenter: &ServerDatacenter, name: &NodeNa
         skip_node_update: true,
         locality: None,
     };
-    datacenter.carry_out(LeaderTask::Reconcile, Command::Register(Box::new(registration))).await
+    datacenter.writer.carry_out(LeaderTask::Reconcile, Command::Register(Box::new(registration))).await
 }
 
 /// The registration for `member`, or `None` if the catalog is up to date.
@@ -430,7 +431,7 @@ mod tests {
         let check = serde_json::json!({"CheckID": SERF_HEALTH, "Name": "Serf Health Status", "Status": "passing"});
         let registration = serde_json::json!({"Node": "late", "Address": "10.0.0.9", "Check": check});
         let registration = Command::Register(serde_json::from_value(registration).unwrap());
-        datacenter.carry_out(LeaderTask::Reconcile, registration).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Reconcile, registration).await.unwrap();
         let health = || catalog::serf_health(&datacenter.published.load(), &name);
         assert_eq!(health(), Some(CheckStatus::Passing));
         let _for_ever = timeout(FAILED_AFTER * 2, reconcile(datacenter)).await;
@@ -443,7 +444,7 @@ mod tests {
         let pod = Member { meta: [(META_POD.to_owned(), id.to_owned())].into(), ..member("web-1.shop", id, "node") };
         let (login_node, login_node_id) = (Some(pod.name.to_string()), Some(id.to_owned()));
         let token = lictor_types::Token { accessor_id: id.into(), login_node, login_node_id, ..Default::default() };
-        datacenter.carry_out(LeaderTask::Login, Command::TokenSet(Box::new(token))).await.unwrap();
+        datacenter.writer.carry_out(LeaderTask::Login, Command::TokenSet(Box::new(token))).await.unwrap();
         datacenter.members.record_keepalive(pod.clone()).unwrap();
         tokio::time::sleep(RECONCILE_INTERVAL * 4).await;
         pod
@@ -465,7 +466,7 @@ mod tests {
         let pod = start_pod(&server.datacenter).await;
         let node = serde_json::json!({"Node": pod.name, "ID": pod.id, "Address": pod.address});
         let node = Command::Register(serde_json::from_value(node).unwrap());
-        server.datacenter.carry_out(LeaderTask::Reconcile, node).await.unwrap();
+        server.datacenter.writer.carry_out(LeaderTask::Reconcile, node).await.unwrap();
         tokio::time::sleep(RECONCILE_INTERVAL * 2).await;
         assert_eq!(catalog::serf_health(&server.state(), &pod.name), Some(CheckStatus::Passing));
     }
@@ -506,7 +507,7 @@ mod tests {
         assert_eq!(saved.index_of_node(&name), index);
         let part = RestorePart { id: [7; 16], sequence: 0, bytes: saved.snapshot(), continues: false };
         for command in [Command::RestorePart(part), Command::RestoreCommit(RestoreCommit { id: [7; 16], parts: 1 })] {
-            datacenter.carry_out(LeaderTask::Reconcile, command).await.unwrap();
+            datacenter.writer.carry_out(LeaderTask::Reconcile, command).await.unwrap();
         }
         assert!(!is_registered());
         tokio::time::sleep(Duration::from_secs(1)).await;

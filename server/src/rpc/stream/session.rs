@@ -124,15 +124,15 @@ impl Session {
         streams.refuse_while_relaying()?;
         // Without a leader, a server that has all that the client has seen is as good as any.
         let is_new_enough = || at_least.is_some_and(|index| streams.index() >= index);
-        let is_current = if !datacenter.is_led() && is_new_enough() {
+        let is_current = if !datacenter.cluster.is_led() && is_new_enough() {
             false
         } else {
-            match datacenter.barrier(Consistency::Default).await {
+            match datacenter.cluster.barrier(Consistency::Default).await {
                 Err(error) if !is_new_enough() => return Err(error.into()),
                 passed => passed.is_ok(),
             }
         };
-        datacenter.wait_for_setup().await;
+        datacenter.cluster.wait_for_setup().await;
         streams.refuse_while_relaying()?;
         let lookup = (!credential.is_anonymous()).then(|| datacenter.seal.token_lookup(&credential.secret));
         // An outdated state may lack a valid token.
@@ -143,7 +143,7 @@ impl Session {
         streams.subscribers.lock().insert(id, Arc::clone(&subscriber));
         streams.note_viewer(&subscriber);
         Ok(Box::new(Self {
-            _counted: datacenter.admission.open_stream(),
+            _counted: datacenter.watches.open_stream(),
             subscriber,
             credential,
             node: if let PeerIdentity::Client { node } = peer { Some(node) } else { None },
@@ -223,7 +223,7 @@ impl Session {
         }
         if let Some(at_least) = request.at_least {
             if self.streams.index() < at_least {
-                self.streams.datacenter.barrier(Consistency::Default).await?;
+                self.streams.datacenter.cluster.barrier(Consistency::Default).await?;
             }
             // An index beyond the leader's is from a cluster that a restore has replaced.
             self.floor = self.floor.max(at_least.min(self.streams.index()));
@@ -250,7 +250,7 @@ impl Session {
         let topic = encoding::decode(encoded).map_err(|_| End::Unsupported)?;
         let datacenter = &self.streams.datacenter;
         datacenter.admission.read()?;
-        let permit = datacenter.admit_watch(self.node.as_deref(), &self.credential)?;
+        let permit = datacenter.watches.admit_subscription(self.node.as_deref(), &self.credential)?;
         let feed = self.join(id, encoded.into(), topic).await?;
         self.subscriptions.insert(id, Subscription { feed, version, is_confirmed: false, _permit: permit });
         Ok(())

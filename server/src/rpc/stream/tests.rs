@@ -47,7 +47,7 @@ impl Fixture {
     }
 
     async fn write(&self, command: Command) {
-        self.server.datacenter.carry_out(LeaderTask::Login, command).await.unwrap();
+        self.server.datacenter.writer.carry_out(LeaderTask::Login, command).await.unwrap();
     }
 
     async fn register(&self, node: usize, status: &str, output: &str) {
@@ -385,7 +385,8 @@ async fn unknown_topics_and_excess_subscriptions_fail_alone() {
     datacenter.options.extensions.write().max_watches = Some(1);
     // Leave room for one subscription.
     let anonymous = lictor_types::Credential::anonymous();
-    let mut others: Vec<_> = std::iter::from_fn(|| datacenter.admit_watch(None, &anonymous).ok()).collect();
+    let mut others: Vec<_> =
+        std::iter::from_fn(|| datacenter.watches.admit_subscription(None, &anonymous).ok()).collect();
     others.pop();
     let mut client = fixture.open("", &[endpoints(), intentions()]).await;
     assert!(matches!(&rejected(client.drain().await)[..], [text] if text.contains("limits.max_watches")));

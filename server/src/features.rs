@@ -1,40 +1,67 @@
 //! Features whose log entries an earlier release would apply differently. Their first use waits for every server.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lictor_config::Extensions;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
+use lictor_rpc::forward::RpcPool;
+use lictor_state::published::Published;
 use lictor_types::prepared_query::PreparedService;
 use lictor_types::{ApiError, Credential, ServiceIntentions, issuer, namespace_wildcard};
+use parking_lot::RwLock;
 
-use super::ServerDatacenter;
 use crate::leader::ca::written_config;
+use crate::raft::Consensus;
+use crate::shared::Shared;
 
 /// Timeout of the request for another server's features.
 const REQUEST_LIMIT: Duration = Duration::from_secs(1);
 
-impl ServerDatacenter {
-    pub(super) fn own_features(&self) -> BTreeSet<String> {
-        let peering = self.is_peering_enabled().then_some(lictor_peering::FEATURE);
-        peering
-            .into_iter()
-            .chain(self.is_history_enabled().then_some(lictor_types::history::FEATURE))
-            .chain([namespace_wildcard::FEATURE, issuer::FEATURE, crate::acl::oidc::KIND, written_config::FEATURE])
-            .map(str::to_owned)
-            .collect()
+/// Finds out which features every server of the datacenter has.
+pub(crate) struct Features {
+    consensus: Consensus,
+    published: Arc<Published>,
+    peers: Arc<RpcPool>,
+    extensions: Arc<RwLock<Extensions>>,
+}
+
+impl Features {
+    pub(crate) fn new(shared: &Shared) -> Self {
+        Self {
+            consensus: shared.consensus.clone(),
+            published: Arc::clone(&shared.published),
+            peers: Arc::clone(&shared.peers),
+            extensions: Arc::clone(&shared.options.extensions),
+        }
+    }
+
+    /// The features of this server.
+    pub(crate) fn own(&self) -> BTreeSet<String> {
+        let mut features =
+            vec![namespace_wildcard::FEATURE, issuer::FEATURE, crate::acl::oidc::KIND, written_config::FEATURE];
+
+        let extensions = self.extensions.read();
+        if extensions.peering_enabled {
+            features.push(lictor_peering::FEATURE);
+        }
+        if extensions.change_history_enabled {
+            features.push(lictor_types::history::FEATURE);
+        }
+
+        features.into_iter().map(str::to_owned).collect()
     }
 
     /// Rejects the first use of peering unless every server can take part.
     pub(crate) async fn admit_peering(&self) -> Result<(), ApiError> {
-        if !self.is_peering_enabled() {
+        if !self.extensions.read().peering_enabled {
             return Err(ApiError::bad_request(
                 "peering must be enabled to use this endpoint: set peering.enabled on the servers",
             ));
         }
-        if self.published.look(|store| store.has_peered())
-            || self.common_features().await.contains(lictor_peering::FEATURE)
-        {
+        if self.published.look(|store| store.has_peered()) || self.common().await.contains(lictor_peering::FEATURE) {
             return Ok(());
         }
         Err(ApiError::failed(
@@ -44,7 +71,7 @@ impl ServerDatacenter {
     }
 
     /// An earlier release would return local instances for a query of a peer's.
-    pub(super) async fn admit_prepared_query(&self, service: &PreparedService) -> Result<(), ApiError> {
+    pub(crate) async fn admit_prepared_query(&self, service: &PreparedService) -> Result<(), ApiError> {
         if service.peer.is_empty() && service.failover.targets.iter().all(|target| target.peer.is_empty()) {
             return Ok(());
         }
@@ -52,14 +79,14 @@ impl ServerDatacenter {
     }
 
     /// A server that does not respond counts as having none.
-    pub(crate) async fn common_features(&self) -> BTreeSet<String> {
+    pub(crate) async fn common(&self) -> BTreeSet<String> {
         let members = self.consensus.membership();
         let others = members.voters.iter().chain(&members.learners).filter(|member| member.id != self.consensus.id());
         let request = (Credential::anonymous(), ExtendedCommand::OwnFeatures);
         let calls = others.map(|member| self.peers.execute(&member.server.address, request.clone(), REQUEST_LIMIT));
-        let mut common = self.own_features();
+        let mut common = self.own();
         for response in join_all(calls).await {
-            common.retain(|it| matches!(&response, Ok(ExtendedOutcome::Features(features)) if features.contains(it)));
+            common.retain(|name| matches!(&response, Ok(ExtendedOutcome::Features(theirs)) if theirs.contains(name)));
         }
         common
     }
@@ -70,12 +97,12 @@ impl ServerDatacenter {
         if !entry.meta.contains_key(key) || self.published.load().has_namespace_wildcards() {
             return Ok(());
         }
-        self.require_feature(namespace_wildcard::FEATURE, &format!("the meta key {key}")).await
+        self.require(namespace_wildcard::FEATURE, &format!("the meta key {key}")).await
     }
 
     /// Fails unless every server has `feature`, which the error calls `name`.
-    pub(crate) async fn require_feature(&self, feature: &str, name: &str) -> Result<(), ApiError> {
-        if self.common_features().await.contains(feature) {
+    pub(crate) async fn require(&self, feature: &str, name: &str) -> Result<(), ApiError> {
+        if self.common().await.contains(feature) {
             return Ok(());
         }
         Err(ApiError::failed(format!(

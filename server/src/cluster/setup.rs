@@ -9,12 +9,12 @@ use lictor_types::rpc::Operation;
 use lictor_types::token::ANONYMOUS_ACCESSOR;
 use tokio::time::Instant;
 
-use crate::datacenter::ServerDatacenter;
+use super::Cluster;
 
 /// The setup is a few writes, once in a cluster's life, and its last one wakes no watch.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl ServerDatacenter {
+impl Cluster {
     /// Waits for the initial state while there is a leader to create it, at most for the hold time.
     pub(crate) async fn wait_for_setup(&self) {
         if self.is_set_up() {
@@ -22,7 +22,7 @@ impl ServerDatacenter {
         }
         // Boxed, because this rare path would otherwise enlarge every request's future.
         Box::pin(async {
-            let deadline = Instant::now() + self.settings.hold;
+            let deadline = Instant::now() + self.hold;
             while !self.is_set_up() && self.is_led() && Instant::now() < deadline {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -47,7 +47,7 @@ impl ServerDatacenter {
     }
 
     /// The anonymous token is the last write of the setup, and cannot be deleted.
-    pub(super) fn is_set_up(&self) -> bool {
+    pub(crate) fn is_set_up(&self) -> bool {
         self.published.look(|store| store.token_of(ANONYMOUS_ACCESSOR).is_some())
     }
 }
@@ -76,7 +76,7 @@ mod tests {
             let seal = Arc::new(SealKey::generate(&SystemRng).unwrap());
             let server = testing::start(None, Arc::clone(&seal), founding).await;
             let (datacenter, anonymous) = (&server.datacenter, Credential::anonymous());
-            assert!(!datacenter.is_set_up(), "the request must race with the setup");
+            assert!(!datacenter.cluster.is_set_up(), "the request must race with the setup");
             if is_read {
                 datacenter.read(&anonymous, Query::CaRoots, QueryOptions::default()).await.unwrap();
             } else {
