@@ -64,6 +64,37 @@ pub(super) struct LeaderState {
     pub(super) followers: usize,
 }
 
+/// What a review concludes about one pod.
+#[derive(Clone, Copy)]
+enum Verdict {
+    /// It is alive and was heard recently.
+    Heard,
+    /// It is silent, and nothing else shows that it has stopped.
+    Silent,
+    /// The same, and its timer has expired. Whether that fails it depends on the other pods.
+    TimedOut { has_closed_stream: bool },
+    /// Its timer has expired, and there is evidence that it has stopped or the catalog does not offer it.
+    Fail,
+    /// It has failed earlier, and must not be reaped yet.
+    DeferReaping { counts_as_silent: bool },
+    /// Nothing changes.
+    Unchanged,
+}
+
+/// The verdicts of one review.
+#[derive(Default)]
+struct Tally {
+    alive: usize,
+    heard: usize,
+    /// The alive pods that are silent without evidence.
+    silent: usize,
+    /// The failed ones that are.
+    failed_silent: usize,
+    timed_out: Vec<NodeName>,
+    /// Those of `timed_out` whose heartbeat stream was closed.
+    closed: Vec<NodeName>,
+}
+
 impl Hearing {
     /// Gives every member time to back off twice, because the first server that it tries may be down, and to be heard.
     pub(super) fn restart(&mut self, members: usize) {
@@ -81,9 +112,11 @@ impl Hearing {
         let now = Instant::now();
         let since = self.reviewed_at.replace(now).unwrap_or(now);
         self.pod_report.take_if(|(at, _)| now - *at > POD_REPORT_LIFETIME);
+
         let is_busy = leader.is_busy || self.servers.values().any(|server| server.is_busy);
         let uncounted = if is_busy { now - since } else { Duration::ZERO };
         self.no_failure_before = self.no_failure_before.filter(|end| *end >= since).map(|end| end + uncounted);
+
         let lost = self.servers.extract_if(.., |_, server| now - server.at > SERVER_REPORT_LIFETIME);
         let has_lost_sidecars = lost.filter(|(_, server)| server.has_sidecars).count() > 0;
         if std::mem::replace(&mut self.followers, leader.followers) > leader.followers || has_lost_sidecars {
@@ -117,8 +150,80 @@ impl Hearing {
         self.unattended_since.is_some_and(|since| since.max(heard_at).elapsed() > MASS_SILENCE_LIMIT)
     }
 
+    /// Decides on one pod. `listing` queries the catalog, so it is called only where the verdict depends on it.
+    fn verdict(&self, pod: &TrackedMember, now: Instant, listing: impl Fn(&NodeName) -> Listing) -> Verdict {
+        match pod.member.status {
+            MemberStatus::Alive if pod.is_silent(now) => self.verdict_on_silent(pod, now, listing),
+            MemberStatus::Alive => Verdict::Heard,
+            MemberStatus::Failed => self.verdict_on_failed(&pod.member.name, listing),
+            _ => Verdict::Unchanged,
+        }
+    }
+
+    fn verdict_on_silent(&self, pod: &TrackedMember, now: Instant, listing: impl Fn(&NodeName) -> Listing) -> Verdict {
+        let name = &pod.member.name;
+        let has_timed_out = now - pod.at > FAILED_AFTER + pod.uncounted && !self.is_restarting();
+        // A pod that closed its stream before a restart may have moved to the server that is lost.
+        let has_closed_stream = pod.closed_at > self.restarted_at;
+
+        let has_evidence = (has_closed_stream && self.pod_report.is_none())
+            || self.is_vetoed(name)
+            || (has_timed_out && self.has_given_up_on(pod.at));
+        let may_still_run = !has_evidence && listing(name) == Listing::Listed;
+
+        match (may_still_run, has_timed_out) {
+            (true, false) => Verdict::Silent,
+            (true, true) => Verdict::TimedOut { has_closed_stream },
+            (false, false) => Verdict::Unchanged,
+            (false, true) => Verdict::Fail,
+        }
+    }
+
+    fn verdict_on_failed(&self, name: &NodeName, listing: impl Fn(&NodeName) -> Listing) -> Verdict {
+        if !self.is_mass && self.pod_report.is_none() {
+            return Verdict::Unchanged;
+        }
+
+        // Reaping would take the pod from the callers that still reach it. The operator removes a deleted one.
+        match listing(name) {
+            Listing::Absent => Verdict::Unchanged,
+            Listing::Vetoed => Verdict::DeferReaping { counts_as_silent: false },
+            Listing::Listed => Verdict::DeferReaping { counts_as_silent: !self.is_vetoed(name) },
+        }
+    }
+
     fn is_vetoed(&self, node: &NodeName) -> bool {
         self.pod_report.as_ref().is_some_and(|(_, not_ready)| not_ready.contains(node.as_str()))
+    }
+}
+
+impl Tally {
+    /// Counts `verdict`, and makes the change to `pod` that needs no other pod's verdict.
+    fn apply(&mut self, verdict: Verdict, pod: &mut TrackedMember, now: Instant) {
+        if pod.member.status == MemberStatus::Alive {
+            self.alive += 1;
+        }
+
+        match verdict {
+            Verdict::Heard => self.heard += 1,
+            Verdict::Silent => self.silent += 1,
+            Verdict::TimedOut { has_closed_stream } => {
+                self.silent += 1;
+                self.timed_out.push(pod.member.name.clone());
+                // A closed stream ends the pod's sessions even during a mass silence.
+                if has_closed_stream {
+                    self.closed.push(pod.member.name.clone());
+                }
+            }
+            Verdict::Fail => pod.fail(now),
+            Verdict::DeferReaping { counts_as_silent } => {
+                pod.failed_at = Some(now);
+                if counts_as_silent {
+                    self.failed_silent += 1;
+                }
+            }
+            Verdict::Unchanged => {}
+        }
     }
 }
 
@@ -155,59 +260,37 @@ impl MemberTable {
         let mut members = self.members.lock();
         let gossiped = self.gossiped.lock();
         let mut hearing = self.hearing.lock();
+
         let uncounted = hearing.advance(leader, members.len());
-        let defers_reaping = hearing.is_mass || hearing.pod_report.is_some();
-        let mut pods = 0;
-        let mut silent = 0;
-        let mut heard = 0;
-        let mut failed = 0;
-        let mut timed_out = Vec::new();
-        let mut closed = Vec::new();
+        let mut tally = Tally::default();
         members.update_statuses(|tracked| {
             tracked.uncounted = (tracked.uncounted + uncounted).min(now - tracked.at);
-            let name = &tracked.member.name;
-            if !tracked.is_pod || gossiped.contains_key(name) {
-                return;
-            }
-            pods += usize::from(tracked.member.status == MemberStatus::Alive);
-            match tracked.member.status {
-                // Reaping would take the pod from the callers that still reach it. The operator removes a deleted one.
-                MemberStatus::Failed if defers_reaping && listing(name) != Listing::Absent => {
-                    failed += usize::from(!hearing.is_vetoed(name) && listing(name) == Listing::Listed);
-                    tracked.failed_at = Some(now);
-                }
-                MemberStatus::Alive if tracked.is_silent(now) => {
-                    let is_over = now - tracked.at > FAILED_AFTER + tracked.uncounted && !hearing.is_restarting();
-                    // A pod that closed its stream before a restart may have moved to the server that is lost.
-                    let has_closed = tracked.closed_at > hearing.restarted_at;
-                    let has_evidence = has_closed && hearing.pod_report.is_none()
-                        || hearing.is_vetoed(name)
-                        || is_over && hearing.has_given_up_on(tracked.at);
-                    if !has_evidence && listing(name) == Listing::Listed {
-                        silent += 1;
-                        closed.extend((is_over && has_closed).then(|| name.clone()));
-                        timed_out.extend(is_over.then(|| name.clone()));
-                    } else if is_over {
-                        tracked.fail(now);
-                    }
-                }
-                MemberStatus::Alive => heard += 1,
-                _ => {}
+            if tracked.is_pod && !gossiped.contains_key(&tracked.member.name) {
+                let verdict = hearing.verdict(tracked, now, &listing);
+                tally.apply(verdict, tracked, now);
             }
         });
-        hearing.silent = silent + failed;
-        hearing.detect_mass(silent, heard, pods);
-        let logged = std::mem::take(&mut hearing.spared);
-        if hearing.is_mass || hearing.is_restarting() || timed_out.is_empty() {
-            return closed;
+
+        hearing.silent = tally.silent + tally.failed_silent;
+        hearing.detect_mass(tally.silent, tally.heard, tally.alive);
+
+        let already_logged = std::mem::take(&mut hearing.spared);
+        if hearing.is_mass || hearing.is_restarting() || tally.timed_out.is_empty() {
+            return tally.closed;
         }
-        let spared =
-            if hearing.pod_report.is_some() { take_with_live_node(&mut timed_out, &members) } else { Vec::new() };
-        for name in &timed_out {
-            members.edit(name).into_iter().for_each(|tracked| tracked.fail(now));
+
+        let mut spared = Vec::new();
+        if hearing.pod_report.is_some() {
+            spared = take_with_live_node(&mut tally.timed_out, &members);
         }
+        for name in &tally.timed_out {
+            if let Some(tracked) = members.edit(name) {
+                tracked.fail(now);
+            }
+        }
+
         hearing.spared = spared.iter().cloned().collect();
-        for node in hearing.spared.difference(&logged) {
+        for node in hearing.spared.difference(&already_logged) {
             tracing::warn!(%node, "pod is silent, and stays in service because Kubernetes reports it as Ready");
         }
         spared
@@ -217,8 +300,10 @@ impl MemberTable {
 /// Takes out those of `pods` whose Kubernetes node has a pod that is heard. Kubernetes needs 40 s to notice a lost node.
 fn take_with_live_node(pods: &mut Vec<NodeName>, members: &Roster) -> Vec<NodeName> {
     let now = Instant::now();
-    let heard = members.values().filter(|it| it.member.status == MemberStatus::Alive && !it.is_silent(now));
+    let heard =
+        members.values().filter(|tracked| tracked.member.status == MemberStatus::Alive && !tracked.is_silent(now));
     let live_nodes: BTreeSet<&String> = heard.filter_map(TrackedMember::kubernetes_node).collect();
+
     let node_of = |pod: &NodeName| members.get(pod)?.kubernetes_node();
     pods.extract_if(.., |pod| node_of(pod).is_some_and(|node| live_nodes.contains(node))).collect()
 }
