@@ -9,7 +9,7 @@ use lictor_types::error::ErrorKind;
 use lictor_types::issuer::{Issuer, IssuerChange, IssuerCommand, IssuerRequest, Provider};
 use tokio::time::{Instant, sleep};
 
-use super::issuer::{logged, renewal_time};
+use super::issuer::{Issuers, logged, renewal_time};
 use super::vault::Purpose;
 use super::{LOOK_INTERVAL, ROOT_PROPAGATION, is_same_root, replace, replacement, sealed};
 use crate::datacenter::ServerDatacenter;
@@ -46,7 +46,11 @@ impl Backoff {
 
     fn observe<T>(&mut self, result: &Result<T, ApiError>) {
         let [first, longest] = match result {
-            Ok(_) => return *self = Self::default(),
+            Ok(_) => {
+                *self = Self::default();
+                return;
+            }
+            // A failure of Vault itself never has this kind; a chain or settings that this server rejects do.
             Err(error) if error.kind == ErrorKind::BadRequest => REJECTION_BACKOFF,
             Err(_) => FAILURE_BACKOFF,
         };
@@ -97,18 +101,18 @@ impl Renewal {
 
     /// Stores a failure too, for the status.
     async fn step(&mut self, datacenter: &ServerDatacenter, store: &Store, stored: &Issuer) -> Result<(), ApiError> {
-        let token = self.renew_token(datacenter, stored).await;
+        let token_renewed = self.renew_token(&datacenter.issuers, stored).await;
         // Every command of a user clears the error, and so ends the backoff.
         if self.backoff.is_waiting() && !stored.error.is_empty() {
-            return token;
+            return token_renewed;
         }
 
         let record = stored_ca(store)?;
         let mut issuer = stored.clone();
         let replaced = match &stored.request {
-            None => open_request(datacenter, record, &mut issuer).map(|()| None),
+            None => open_request(&datacenter.issuers, record, &mut issuer).map(|()| None),
             Some(IssuerRequest { chain_pem: None, .. }) => {
-                let signed = request_signature(datacenter, record, &mut issuer).await;
+                let signed = request_signature(&datacenter.issuers, record, &mut issuer).await;
                 self.backoff.observe(&signed);
                 signed.map(|()| None)
             }
@@ -116,7 +120,13 @@ impl Renewal {
         };
 
         let mut change = IssuerChange::new(store.issuer_index(), None);
-        let result = replaced.map(|replacement| change.replacement = replacement).and(token);
+        let result = match replaced {
+            Ok(replacement) => {
+                change.replacement = replacement;
+                token_renewed
+            }
+            Err(error) => Err(error),
+        };
         issuer.error = result.as_ref().err().map(|error| error.text.clone()).unwrap_or_default();
         if issuer == *stored {
             return result;
@@ -131,42 +141,46 @@ impl Renewal {
         result
     }
 
-    async fn renew_token(&mut self, datacenter: &ServerDatacenter, issuer: &Issuer) -> Result<(), ApiError> {
-        self.token_due.take_if(|(sealed, due)| *sealed != issuer.sealed_vault || *due <= Instant::now());
-        if self.token_due.is_none()
-            && let Some(config) = datacenter.issuers.vault_of(issuer)?
+    async fn renew_token(&mut self, issuers: &Issuers, issuer: &Issuer) -> Result<(), ApiError> {
+        if let Some((sealed, due)) = &self.token_due
+            && *sealed == issuer.sealed_vault
+            && Instant::now() < *due
         {
-            let lifetime = datacenter.issuers.vault(&config)?.renew_token().await?;
-            let delay = lifetime.map_or(LOOK_INTERVAL, |it| (it / 3).clamp(Duration::from_secs(1), LOOK_INTERVAL));
-            self.token_due = Some((issuer.sealed_vault.clone(), Instant::now() + delay));
+            return Ok(());
         }
+        // After a failure below, the next step tries again.
+        self.token_due = None;
+
+        let Some(config) = issuers.vault_of(issuer)? else { return Ok(()) };
+        let delay = match issuers.vault(&config)?.renew_token().await? {
+            Some(lifetime) => (lifetime / 3).clamp(Duration::from_secs(1), LOOK_INTERVAL),
+            None => LOOK_INTERVAL,
+        };
+
+        self.token_due = Some((issuer.sealed_vault.clone(), Instant::now() + delay));
         Ok(())
     }
 }
 
 /// Without a request: opens one if a renewal is due.
-fn open_request(datacenter: &ServerDatacenter, record: &CaRecord, issuer: &mut Issuer) -> Result<(), ApiError> {
+fn open_request(issuers: &Issuers, record: &CaRecord, issuer: &mut Issuer) -> Result<(), ApiError> {
     let settings = record.settings.clone().unwrap_or_default();
-    if renewal_time(record).is_none_or(|due| due <= datacenter.clock.now()) || record.root_differs(&settings) {
-        issuer.request = Some(datacenter.issuers.new_request(record, &settings, false)?);
+    if renewal_time(record).is_none_or(|due| due <= issuers.clock.now()) || record.root_differs(&settings) {
+        issuer.request = Some(issuers.new_request(record, &settings, false)?);
     }
 
     Ok(())
 }
 
 /// With an open request: has Vault sign it. For any other issuer, a user or the operator installs the chain.
-async fn request_signature(
-    datacenter: &ServerDatacenter,
-    record: &CaRecord,
-    issuer: &mut Issuer,
-) -> Result<(), ApiError> {
-    let (Some(config), Some(request)) = (datacenter.issuers.vault_of(issuer)?, &mut issuer.request) else {
+async fn request_signature(issuers: &Issuers, record: &CaRecord, issuer: &mut Issuer) -> Result<(), ApiError> {
+    let (Some(config), Some(request)) = (issuers.vault_of(issuer)?, &mut issuer.request) else {
         return Ok(());
     };
     let settings = record.settings.clone().unwrap_or_default();
 
-    let signed = datacenter.issuers.vault(&config)?.sign(&request.csr_pem, &settings, Purpose::Renewal).await?;
-    let warnings = datacenter.issuers.accept_chain(record, &settings, request, &signed.chain).await?;
+    let signed = issuers.vault(&config)?.sign(&request.csr_pem, &settings, Purpose::Renewal).await?;
+    let warnings = issuers.accept_chain(record, &settings, request, &signed.chain).await?;
     issuer.warnings = logged([signed.warnings, warnings].concat());
     Ok(())
 }
@@ -181,10 +195,16 @@ async fn activate(
     let chain = request.chain_pem.clone().unwrap_or_default();
     let settings = record.settings.clone().unwrap_or_default();
 
-    // The chain of a restored snapshot may have expired.
-    let verified =
-        datacenter.issuers.issued_ca(record, &settings, request, &chain).inspect_err(|_| request.chain_pem = None);
-    let next = sealed(&datacenter.seal, &verified?.0)?;
+    let (issued, _warnings) = match datacenter.issuers.issued_ca(record, &settings, request, &chain) {
+        Ok(verified) => verified,
+        Err(error) => {
+            // The chain of a restored snapshot may have expired. The request is then open again.
+            request.chain_pem = None;
+            return Err(error);
+        }
+    };
+
+    let next = sealed(&datacenter.seal, &issued)?;
     if !is_same_root(&record.root, &next.root) {
         replace(datacenter, record, record.clone(), vec![next.root.clone()]).await?;
         sleep(ROOT_PROPAGATION).await;

@@ -6,6 +6,7 @@
 
 mod api;
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use http::StatusCode;
@@ -19,18 +20,13 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use api::{Api, Reply, VaultError};
+use api::{Api, Problem, Reply, VaultError};
 
 /// Timeout of an operation with its login. With the revocation, it is below the time that a follower waits for the leader.
 const LIMIT: Duration = Duration::from_secs(5);
 /// The same for a renewal, which no request waits for. An HSM may be slow.
 const RENEWAL_LIMIT: Duration = Duration::from_secs(30);
 const REVOCATION_LIMIT: Duration = Duration::from_secs(1);
-/// Vault's errors for a missing engine, and for an engine without a default CA.
-const NO_MOUNT: &str = "no handler for route";
-const NO_CA: &str = "no default issuer";
-/// Vault backdates by 30 s, and rejects the result under a root that is younger.
-const YOUNG_ROOT: &str = "notBefore before signer";
 /// Vault's warning for a lifetime that it has capped.
 const CAPPED: &str = "maxTTL";
 
@@ -64,6 +60,31 @@ struct Certificates {
 struct TokenFacts {
     renewable: bool,
     ttl: u64,
+}
+
+/// Why the engine has signed nothing.
+#[derive(Debug, thiserror::Error)]
+enum SignError {
+    #[error(transparent)]
+    Vault(#[from] VaultError),
+    #[error("{cause}; restore the engine and its default issuer, or change RootPKIPath")]
+    RootLost { cause: VaultError },
+    #[error("{cause}; {error}")]
+    RootNotCreated { cause: VaultError, error: Box<RootError> },
+}
+
+/// Why no root was created in an engine without one.
+#[derive(Debug, thiserror::Error)]
+enum RootError {
+    #[error("creating it failed: {0}")]
+    Vault(#[from] VaultError),
+    #[error("it has {objects}, but the engine lacks a default issuer: set one at {mount}/config/issuers")]
+    InUse { mount: String, objects: &'static str },
+    #[error(
+        "the engine lacks a default issuer: set one at {mount}/config/issuers, or let the token list its {objects} \
+         ({error})"
+    )]
+    NotListed { mount: String, objects: &'static str, error: VaultError },
 }
 
 pub(super) struct Vault<'a> {
@@ -123,7 +144,7 @@ impl<'a> Vault<'a> {
             }
 
             let renewed = self.api.post::<IgnoredAny>("auth/token/renew-self", &json!({})).await?;
-            Ok(renewed.auth.unwrap_or_default().lease_duration)
+            Ok::<_, VaultError>(renewed.auth.unwrap_or_default().lease_duration)
         };
         let seconds = until(Instant::now() + LIMIT, renewal).await?;
         Ok((seconds > 0).then_some(Duration::from_secs(seconds)))
@@ -140,8 +161,7 @@ impl<'a> Vault<'a> {
         let reply = self.api.post::<IgnoredAny>(&format!("auth/{mount}/login"), &json!(params)).await?;
         match reply.auth {
             Some(auth) if !auth.client_token.is_empty() => Ok(auth.client_token),
-            // As for a login that needs MFA.
-            _ => Err(format!("the login returned no token. {}", reply.warnings.join(" ")).into()),
+            _ => Err(VaultError::NoToken { warnings: reply.warnings.join(" ") }),
         }
     }
 
@@ -156,16 +176,23 @@ impl<'a> Vault<'a> {
 }
 
 impl Engine<'_> {
-    async fn sign_for(&self, purpose: Purpose, csr_pem: &str) -> Result<Signed, VaultError> {
+    async fn sign_for(&self, purpose: Purpose, csr_pem: &str) -> Result<Signed, SignError> {
         let cause = match self.sign(csr_pem).await {
-            Err(cause) if cause.mentions(NO_MOUNT) || cause.mentions(NO_CA) => cause,
-            signed => return signed,
+            Ok(signed) => return Ok(signed),
+            Err(cause) => cause,
         };
-        if purpose != Purpose::NewEngine {
-            return Err(format!("{cause}; restore the engine and its default issuer, or change RootPKIPath").into());
-        }
+        let needs_engine = match cause.problem() {
+            Some(Problem::NoEngine) => true,
+            Some(Problem::NoIssuer) => false,
+            Some(Problem::YoungRoot) | None => return Err(cause.into()),
+        };
 
-        self.create_root(cause.mentions(NO_MOUNT)).await.map_err(|error| format!("{cause}; {error}"))?;
+        if purpose != Purpose::NewEngine {
+            return Err(SignError::RootLost { cause });
+        }
+        if let Err(error) = self.create_root(needs_engine).await {
+            return Err(SignError::RootNotCreated { cause, error: Box::new(error) });
+        }
         tracing::warn!(mount = self.mount, "generated a root in Vault, because RootPKIPath had none");
 
         let mut signed = self.sign(csr_pem).await?;
@@ -178,7 +205,7 @@ impl Engine<'_> {
         let mut request =
             json!({ "csr": csr_pem, "use_csr_values": true, "ttl": self.settings.intermediate_seconds() });
         let reply: Reply<Certificates> = match self.api.post(&path, &request).await {
-            Err(cause) if cause.mentions(YOUNG_ROOT) => {
+            Err(cause) if cause.problem() == Some(Problem::YoungRoot) => {
                 sleep(Duration::from_secs(1)).await;
                 request["not_before_duration"] = "1s".into();
                 self.api.post(&path, &request).await?
@@ -187,7 +214,7 @@ impl Engine<'_> {
         };
 
         let Certificates { certificate, issuing_ca, ca_chain } =
-            reply.data.ok_or_else(|| format!("{path} returned no certificate"))?;
+            reply.data.ok_or(VaultError::NoCertificate { path })?;
         let warnings = reply.warnings.into_iter().map(|warning| match warning.contains(CAPPED) {
             true => format!("Vault: {warning}: raise max_lease_ttl of the engine {}", self.mount),
             false => format!("Vault: {warning}"),
@@ -195,31 +222,33 @@ impl Engine<'_> {
         Ok(Signed { chain: [certificate, issuing_ca, ca_chain.join("\n")].join("\n"), warnings: warnings.collect() })
     }
 
-    async fn create_root(&self, needs_engine: bool) -> Result<(), String> {
-        let (mount, ttl) = (self.mount, format!("{}s", self.settings.root_seconds()));
-        let failed = |error| format!("creating it failed: {error}");
+    async fn create_root(&self, needs_engine: bool) -> Result<(), RootError> {
+        let mount = self.mount;
+        let ttl = format!("{}s", self.settings.root_seconds());
+
         if needs_engine {
             let engine = json!({ "type": "pki", "config": { "max_lease_ttl": ttl } });
-            self.api.post::<IgnoredAny>(&format!("sys/mounts/{mount}"), &engine).await.map_err(failed)?;
+            self.api.post::<IgnoredAny>(&format!("sys/mounts/{mount}"), &engine).await?;
         } else {
             self.check_is_empty().await?;
         }
 
         let bits = self.settings.key_bits();
         let root = json!({ "common_name": "Lictor root", "ttl": ttl, "key_type": KEY_TYPE, "key_bits": bits });
-        self.api.post::<IgnoredAny>(&format!("{mount}/root/generate/internal"), &root).await.map_err(failed)?;
+        self.api.post::<IgnoredAny>(&format!("{mount}/root/generate/internal"), &root).await?;
         Ok(())
     }
 
     /// A new root would become the default issuer of an engine that others use.
-    async fn check_is_empty(&self) -> Result<(), String> {
-        let remedy = format!("the engine lacks a default issuer: set one at {}/config/issuers", self.mount);
+    async fn check_is_empty(&self) -> Result<(), RootError> {
+        let mount = self.mount;
+
         for objects in ["issuers", "keys"] {
-            match self.api.get::<IgnoredAny>(&format!("{}/{objects}?list=true", self.mount)).await {
+            match self.api.get::<IgnoredAny>(&format!("{mount}/{objects}?list=true")).await {
                 // Vault's response for an empty list.
                 Err(VaultError::Response { status: StatusCode::NOT_FOUND, .. }) => {}
-                Ok(_) => return Err(format!("it has {objects}, but {remedy}")),
-                Err(error) => return Err(format!("{remedy}, or let the token list its {objects} ({error})")),
+                Ok(_) => return Err(RootError::InUse { mount: mount.to_owned(), objects }),
+                Err(error) => return Err(RootError::NotListed { mount: mount.to_owned(), objects, error }),
             }
         }
 
@@ -227,11 +256,11 @@ impl Engine<'_> {
     }
 }
 
-async fn until<T>(deadline: Instant, operation: impl Future<Output = Result<T, VaultError>>) -> Result<T, ApiError> {
+async fn until<T, E: Display>(deadline: Instant, operation: impl Future<Output = Result<T, E>>) -> Result<T, ApiError> {
     timeout_at(deadline, Box::pin(operation)).await.map_err(|_| failed("it did not respond in time"))?.map_err(failed)
 }
 
-fn failed(cause: impl std::fmt::Display) -> ApiError {
+fn failed(cause: impl Display) -> ApiError {
     // The shared TLS errors advise the flag of the CLI.
     let cause = cause.to_string().replace(" on the command line", "").replace("-ca-file", "CAFile");
     ApiError::failed(format!("Vault: {cause}"))

@@ -28,20 +28,49 @@ const STALE_BACKOFF: Duration = Duration::from_millis(500);
 pub(super) enum VaultError {
     #[error("{path} returned {status}: {message}")]
     Response { path: String, status: StatusCode, message: String },
+    /// A file, TLS or the connection has failed.
     #[error("{0}")]
-    Other(String),
+    Transport(String),
+    #[error("{path} returned {status} with a body that is not Vault's: check Address")]
+    Unreadable { path: String, status: StatusCode },
+    /// As for a login that needs MFA.
+    #[error("the login returned no token. {warnings}")]
+    NoToken { warnings: String },
+    #[error("{path} returned no certificate")]
+    NoCertificate { path: String },
+}
+
+/// A response of Vault that the caller can remedy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Problem {
+    /// No engine is mounted at the path.
+    NoEngine,
+    /// The engine has no default CA.
+    NoIssuer,
+    /// Vault backdates by 30 s, and rejects the result under a root that is younger.
+    YoungRoot,
 }
 
 impl From<String> for VaultError {
     fn from(message: String) -> Self {
-        Self::Other(message)
+        Self::Transport(message)
     }
 }
 
 impl VaultError {
-    /// Whether Vault's own message has `phrase`. It has no error codes.
-    pub(super) fn mentions(&self, phrase: &str) -> bool {
-        matches!(self, Self::Response { message, .. } if message.contains(phrase))
+    /// Vault has no error codes, so this reads its message.
+    pub(super) fn problem(&self) -> Option<Problem> {
+        let Self::Response { message, .. } = self else { return None };
+
+        if message.contains("no handler for route") {
+            Some(Problem::NoEngine)
+        } else if message.contains("no default issuer") {
+            Some(Problem::NoIssuer)
+        } else if message.contains("notBefore before signer") {
+            Some(Problem::YoungRoot)
+        } else {
+            None
+        }
     }
 }
 
@@ -153,7 +182,7 @@ impl<'a> Api<'a> {
         }
 
         // The parser's error may quote a token.
-        let unreadable = |_| format!("{path} returned {status} with a body that is not Vault's: check Address");
+        let unreadable = |_| VaultError::Unreadable { path: path.to_owned(), status };
         let mut reply: Reply<T> =
             serde_json::from_slice(if body.is_empty() { b"{}" } else { body }).map_err(unreadable)?;
 
