@@ -107,9 +107,11 @@ impl Signer {
     ) -> Result<LeafCertificate, ApiError> {
         let id = self.service_identity(service)?;
         let (lifetime, per_second) = self.leaf_settings();
+
         // The namespace's rate first, so that a namespace over its own uses none of the shared one.
         self.admit_signature(namespace.as_ref())?;
         self.fixed_rate.take(per_second)?;
+
         let hosts = self.published.look(|store| {
             store.ingress_gateway(service.as_str()).map(|entry| ingress_hosts::of(entry, &self.settings.datacenter))
         });
@@ -122,7 +124,9 @@ impl Signer {
         service: &ServiceName,
         csr: &[u8],
     ) -> Result<LeafCertificate, ApiError> {
-        self.sign(None, Subject::MeshGateway(self.service_identity(service)?), csr, self.leaf_settings().0).await
+        let id = self.service_identity(service)?;
+        let (lifetime, _) = self.leaf_settings();
+        self.sign(None, Subject::MeshGateway(id), csr, lifetime).await
     }
 
     fn service_identity(&self, service: &ServiceName) -> Result<SpiffeId, ApiError> {
@@ -154,14 +158,16 @@ impl Signer {
     fn admit_signature(&self, namespace: Option<&Arc<str>>) -> Result<(), ApiError> {
         let Some(namespace) = namespace else { return Ok(()) };
         let per_second = self.namespaces.limits().signature_rate;
-        self.namespace_rates.take(namespace, per_second, TokenBucket::take).map_err(|_| {
-            self.namespaces.count_exceeded("namespace/signatures");
-            let text = format!(
-                "Rate limit reached, try again later: the pods of namespace {namespace:?} have reached their limit of \
-                 {per_second} certificates a second (limits.namespace.signature_rate)"
-            );
-            ApiError::new(ErrorKind::TooMany, text)
-        })
+        if self.namespace_rates.take(namespace, per_second, TokenBucket::take).is_ok() {
+            return Ok(());
+        }
+
+        self.namespaces.count_exceeded("namespace/signatures");
+        let message = format!(
+            "Rate limit reached, try again later: the pods of namespace {namespace:?} have reached their limit of \
+             {per_second} certificates a second (limits.namespace.signature_rate)"
+        );
+        Err(ApiError::new(ErrorKind::TooMany, message))
     }
 
     async fn sign(
@@ -173,19 +179,24 @@ impl Signer {
     ) -> Result<LeafCertificate, ApiError> {
         let csr = request_text(csr)?.to_owned();
         let at_once = self.published.look(|store| store.authority()?.settings.as_ref()?.signatures_at_once);
-        let (published, seal) = (Arc::clone(&self.published), Arc::clone(&self.seal));
-        let (clock, rng) = (Arc::clone(&self.clock), Arc::clone(&self.rng));
-        let signer = Arc::clone(&self.ca_cache);
 
+        // The signature runs on another thread.
+        let published = Arc::clone(&self.published);
+        let seal = Arc::clone(&self.seal);
+        let clock = Arc::clone(&self.clock);
+        let rng = Arc::clone(&self.rng);
+        let ca_cache = Arc::clone(&self.ca_cache);
         let sign = move || {
             // Read only now, because the CA may have been rotated while the request was queued.
             let record = published.look(|store| stored_ca(store).cloned())?;
-            let ca = signer.of(&record, &seal)?;
+            let ca = ca_cache.get(&record, &seal)?;
+
             let signed = match subject {
                 Subject::Identity(id, hosts) => ca.sign_leaf_for_hosts(&csr, &id, &hosts, lifetime, clock.now(), &*rng),
                 Subject::MeshGateway(id) => ca.sign_mesh_gateway(&csr, &id, lifetime, clock.now(), &*rng),
             };
             let chain = signed.map_err(|error| ApiError::bad_request(error.to_string()))?;
+
             Ok(LeafCertificate {
                 serial_number: chain.serial,
                 chain_pem: chain.chain_pem,
@@ -195,8 +206,14 @@ impl Signer {
                 roots_index: record.root.modify_index,
             })
         };
-        let signed = self.queue.run(namespace, at_once, sign).await;
-        signed.inspect_err(|_| self.namespaces.count_exceeded("namespace/signatures"))?
+
+        match self.queue.run(namespace, at_once, sign).await {
+            Ok(signed) => signed,
+            Err(not_run) => {
+                self.namespaces.count_exceeded("namespace/signatures");
+                Err(not_run)
+            }
+        }
     }
 
     /// Signs the intermediate CA of a secondary datacenter. That lets it impersonate every service in the mesh, which
@@ -212,13 +229,16 @@ impl Signer {
                 "only the primary datacenter signs intermediates: send the request to {primary:?}"
             )));
         }
+
         self.cluster.fresh().await?;
         self.permissions.require(credential, &[Requirement::write(Resource::Acl, "")])?;
+
         let store = self.published.load();
         let record = stored_ca(&store)?;
         let shape = ca::shape(&record.settings.clone().unwrap_or_default());
         let authority = ca::opened(record, &self.seal)?;
         authority.check_room_for_secondaries().map_err(|error| ApiError::failed(error.to_string()))?;
+
         let chain_pem = authority
             .sign_intermediate(shape, request_text(csr)?, datacenter, self.clock.now(), &*self.rng)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
@@ -255,6 +275,7 @@ impl FixedRate {
         if self.per_second.swap(per_second, Ordering::Relaxed) != per_second {
             self.bucket.set(Some(per_second.into()), per_second);
         }
+
         self.bucket.take().map_err(|_| {
             ApiError::new(
                 ErrorKind::TooMany,

@@ -10,6 +10,7 @@ mod inquiries;
 mod keepalives;
 mod reads;
 mod reports;
+mod routing;
 mod sidecars;
 mod unchanged;
 pub(crate) mod wan_relay;
@@ -41,7 +42,6 @@ use lictor_types::autopilot::AutopilotConfig;
 use lictor_types::rpc::{Operation, RELAYED_MAX, ReadRequest, Report, Request, RequestBody, Response, WriteRequest};
 use lictor_types::{Answer, ApiError, Command, Credential, Index, Outcome, Query, QueryOptions, Read, Timestamp};
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::acl::Acls;
 use crate::acl::oidc::Oidc;
@@ -169,6 +169,7 @@ impl ServerDatacenter {
         tasks.spawn(crate::load::monitor(Arc::clone(self)));
         tasks.spawn(reports::run(Arc::clone(self)));
         tasks.spawn_to_end(crate::audit_log::run(Arc::clone(self), tasks.clone()));
+
         let mut pacer = self.published.watches().pace();
         tasks.spawn(async move {
             loop {
@@ -204,57 +205,15 @@ impl ServerDatacenter {
         }
     }
 
-    /// Runs an operation here or at the leader, without the relay.
-    async fn operate_direct(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
-        let request = match operation {
-            // The leader logs a denial, because only it knows the user.
-            Operation::AclLogin(_) => return self.operate_with_retries(credential, operation).await,
-            Operation::Login(_) => "login",
-            _ => "operation",
-        };
-        self.operate_with_retries(credential, operation)
-            .await
-            .inspect_err(|error| self.audit_log.log_denial(credential, request, error))
-    }
-
-    async fn operate_with_retries(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
-        if !needs_leader(&operation) {
-            return Box::pin(self.operate_here(credential, operation)).await;
-        }
-        let deadline = Instant::now() + self.settings.hold;
-        loop {
-            let is_local = matches!(operation, Operation::FireEvent(_)) && !self.cluster.is_led();
-            let error = if self.consensus.is_leader() || is_local {
-                match Box::pin(self.operate_here(credential, operation.clone())).await {
-                    Err(error) if error.may_retry() => error,
-                    done => return done,
-                }
-            } else if let Operation::Keepalive(member) = &operation
-                && let Some(forwarded) = self.forward_keepalive(credential, member, deadline).await
-            {
-                match forwarded {
-                    Err(error) if error.may_retry() => error,
-                    done => return done,
-                }
-            } else {
-                match self.cluster.call_leader(credential, RequestBody::Operate(operation.clone()), deadline).await {
-                    Ok(Response::Report(report)) => return Ok(report),
-                    Ok(other) => return Err(other.unexpected()),
-                    Err(error) if error.may_retry() => error,
-                    Err(error) => return Err(error),
-                }
-            };
-            self.cluster.back_off(deadline, error).await?;
-        }
-    }
-
     /// Serves an RPC request. A `forwarded` request is never forwarded again.
     pub(crate) async fn serve(&self, request: Request) -> Response {
         let Request { credential, body, forwarded, datacenter } = request;
         self.server_metrics.requests.increment();
-        let done = match datacenter.filter(|named| !named.eq_ignore_ascii_case(&self.settings.datacenter)) {
+
+        let remote = datacenter.filter(|name| !name.eq_ignore_ascii_case(&self.settings.datacenter));
+        let result = match remote {
             Some(remote) => match self.remote_datacenters.way_to(&remote) {
-                Ok(way) => self.forward(&way, &credential, body).await,
+                Ok(forwarder) => self.forward(&forwarder, &credential, body).await,
                 Err(error) => Err(error),
             },
             None if forwarded => self.serve_here(&credential, body, true).await,
@@ -267,10 +226,14 @@ impl ServerDatacenter {
                 self.serve_or_relay(&credential, body).await
             }
         };
-        done.unwrap_or_else(|error| {
-            self.server_metrics.request_errors.increment();
-            Response::Refused(error)
-        })
+
+        match result {
+            Ok(response) => response,
+            Err(error) => {
+                self.server_metrics.request_errors.increment();
+                Response::Refused(error)
+            }
+        }
     }
 
     async fn serve_here(
@@ -305,10 +268,13 @@ impl Datacenter for ServerDatacenter {
     fn write<'a>(&'a self, credential: &'a Credential, command: Command) -> Boxed<'a, Result<Outcome, ApiError>> {
         Box::pin(async move {
             let write = WriteRequest { request_id: self.writer.new_request_id(), command };
+
             let copy = self.relay_copy(false, || RequestBody::Write(Box::new(write.clone())));
             let direct = || self.write_with_id(credential, write.request_id, write.command);
             let result = self.or_relay(credential, copy, direct, written).await;
             self.audit_log.log_denied_write(credential, &result);
+
+            // Later stale reads of this agent wait for this index.
             let outcome = result?;
             self.acknowledged.fetch_max(outcome.index.0, Ordering::AcqRel);
             Ok(outcome)
@@ -361,6 +327,7 @@ impl Datacenter for ServerDatacenter {
         if self.published.look(|store| store.index()).0 < self.acknowledged.load(Ordering::Acquire) {
             return None;
         }
+
         // A token can expire without a state change.
         self.permissions.rules(credential).ok()?;
         Some(StateVersion { version, last_contact: self.consensus.last_contact() })
@@ -372,60 +339,5 @@ pub(crate) fn written(response: Response) -> Result<Outcome, ApiError> {
     match response {
         Response::Written(outcome) => Ok(outcome),
         other => Err(other.unexpected()),
-    }
-}
-
-/// Returns whether an operation must run on the leader.
-fn needs_leader(operation: &Operation) -> bool {
-    match operation {
-        Operation::Keepalive(_)
-        | Operation::Leave(_)
-        | Operation::Members
-        | Operation::CreateJoinToken(_)
-        | Operation::JoinTokens
-        | Operation::JudgeExpiry(_)
-        | Operation::DeleteJoinToken(_)
-        | Operation::ReleaseService(..)
-        | Operation::JoinServer(_)
-        | Operation::RemoveServer(_)
-        | Operation::ReadIndex
-        | Operation::Login(_)
-        | Operation::RenewLogin(_)
-        | Operation::RenewSession(_)
-        | Operation::RestoreOpen(_)
-        | Operation::RestoreWrite(_)
-        | Operation::RestoreFinish(_)
-        | Operation::TransferLeader
-        | Operation::TransferLeaderTo(_)
-        | Operation::RemoveServerAt(_)
-        | Operation::LeaveRaft(_)
-        | Operation::AutopilotState
-        | Operation::RaftPeers
-        | Operation::UpdateCoordinate(_)
-        | Operation::FireEvent(_)
-        | Operation::ForceLeave(_)
-        | Operation::GossipKeys(_)
-        | Operation::RotatedGossipKeys { .. }
-        | Operation::AclBootstrap(_)
-        | Operation::AclLogin(_)
-        | Operation::AclLogout
-        | Operation::Replication => true,
-        Operation::Status
-        | Operation::Datacenters
-        | Operation::Standing(_)
-        | Operation::RaftPeersHere
-        | Operation::Probe
-        | Operation::SignLeaf(_)
-        | Operation::SignAgent(_)
-        | Operation::SignIntermediate(_)
-        | Operation::SnapshotOpen(_)
-        | Operation::SnapshotRead(_)
-        | Operation::Usage
-        | Operation::ServiceClaims
-        | Operation::FollowEvents(_)
-        | Operation::CompareState(_)
-        | Operation::CompareStateV2(_)
-        | Operation::Keyring(_)
-        | Operation::Authorize(_) => false,
     }
 }

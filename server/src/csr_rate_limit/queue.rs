@@ -66,11 +66,12 @@ impl SigningQueue {
         if Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
             return Ok(sign());
         }
-        let signers_max = at_once.map_or(usize::MAX, |it| it as usize).clamp(1, self.signers_max);
+
+        let signers_max = at_once.map_or(usize::MAX, |limit| limit as usize).clamp(1, self.signers_max);
         match tokio::time::timeout(WAIT_MAX, self.submit(tenant, signers_max, sign)?).await {
             Ok(Ok(signed)) => Ok(signed),
             Ok(Err(_)) => Err(ApiError::failed("signing the certificate panicked")),
-            Err(_) => Err(refused(&format!("the request waited {} s in the signing queue", WAIT_MAX.as_secs()))),
+            Err(_) => Err(rate_limited(&format!("the request waited {} s in the signing queue", WAIT_MAX.as_secs()))),
         }
     }
 
@@ -87,8 +88,10 @@ impl SigningQueue {
                 drop(done.send(sign()));
             }
         };
+
         let mut state = self.state.lock();
         state.push(tenant, Box::new(job))?;
+
         if state.signers < signers_max {
             state.signers += 1;
             drop(state);
@@ -103,9 +106,13 @@ impl State {
     fn push(&mut self, tenant: Tenant, job: Job) -> Result<(), ApiError> {
         let queue = self.queues.entry(tenant.clone()).or_default();
         if queue.len() >= QUEUED_MAX {
-            let callers = tenant.map_or("callers outside Kubernetes".into(), |it| format!("pods of namespace {it:?}"));
-            return Err(refused(&format!("the {callers} have {QUEUED_MAX} requests in the signing queue, the limit")));
+            let callers = tenant
+                .map_or("callers outside Kubernetes".into(), |namespace| format!("pods of namespace {namespace:?}"));
+            return Err(rate_limited(&format!(
+                "the {callers} have {QUEUED_MAX} requests in the signing queue, the limit"
+            )));
         }
+
         if queue.is_empty() {
             self.order.push_back(tenant);
         }
@@ -115,11 +122,14 @@ impl State {
 
     /// The next job. Without one, the signer that calls this is no longer counted, and must end.
     fn pop(&mut self) -> Option<Job> {
-        let Some((tenant, mut queue)) = self.order.pop_front().and_then(|it| self.queues.remove_entry(&it)) else {
+        let Some((tenant, mut queue)) = self.order.pop_front().and_then(|tenant| self.queues.remove_entry(&tenant))
+        else {
             self.signers -= 1;
             return None;
         };
+
         let job = queue.pop_front();
+        // The tenant queues again behind all others.
         if !queue.is_empty() {
             self.order.push_back(tenant.clone());
             self.queues.insert(tenant, queue);
@@ -136,7 +146,7 @@ fn drain(state: &Mutex<State>) {
     }
 }
 
-fn refused(reason: &str) -> ApiError {
+fn rate_limited(reason: &str) -> ApiError {
     ApiError::new(ErrorKind::TooMany, format!("Rate limit reached, try again later: {reason}"))
 }
 

@@ -14,7 +14,7 @@ pub(super) struct SignerCache(Mutex<Option<(CaRecord, Arc<MeshCa>)>>);
 
 impl SignerCache {
     /// Compares the complete record, because a restore can bring another CA with the same indexes.
-    pub(super) fn of(&self, record: &CaRecord, seal: &SealKey) -> Result<Arc<MeshCa>, ApiError> {
+    pub(super) fn get(&self, record: &CaRecord, seal: &SealKey) -> Result<Arc<MeshCa>, ApiError> {
         let mut cached = self.0.lock();
         if let Some((cached_record, signer)) = &*cached
             && cached_record == record

@@ -32,7 +32,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{ServerDatacenter, needs_leader};
+use super::ServerDatacenter;
+use super::routing::needs_leader;
 use crate::wan::Neighbor;
 use envelope::{Call, Reply, Time};
 use outdated::{Fingerprint, OutdatedQueries};

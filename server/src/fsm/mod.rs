@@ -40,8 +40,10 @@ pub(crate) enum Entry {
 
 impl Entry {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let extended = |error: String| encoding::decode(bytes).map(Self::Extended).map_err(|_| error);
-        encoding::decode(bytes).map(Self::Released).or_else(|error| extended(error.to_string()))
+        match encoding::decode(bytes) {
+            Ok(envelope) => Ok(Self::Released(envelope)),
+            Err(error) => encoding::decode(bytes).map(Self::Extended).map_err(|_| error.to_string()),
+        }
     }
 
     /// The leader's wall clock.
@@ -54,23 +56,26 @@ impl Entry {
 }
 
 /// Returns whether a command changes few enough rows that readers and heartbeats may wait for it.
-fn takes_a_moment(command: &Command) -> bool {
+fn is_quick(command: &Command) -> bool {
     match command {
-        Command::Kv(it) => it.verb != KvVerb::DeleteTree,
+        Command::Kv(kv) => kv.verb != KvVerb::DeleteTree,
         Command::Register(_) | Command::RegisterWithin(_) | Command::NodeLogin(_) | Command::ServiceClaim(_) => true,
-        Command::Transaction(it) => crate::namespaces::is_pod_sized(it),
+        Command::Transaction(transaction) => crate::namespaces::is_pod_sized(transaction),
         _ => false,
     }
 }
 
 impl Fsm {
-    fn apply_once(&self, envelopes: &mut [Entry], encoded: &[&[u8]], round: usize) -> Vec<Vec<u8>> {
+    /// Applies the commands of one Raft entry as one change, so that readers see all of them or none.
+    fn apply_batch(&self, entries: &mut [Entry], encoded: &[&[u8]], round: usize) -> Vec<Vec<u8>> {
         self.published.change(|store| {
             let mut changes = Changes::default();
-            let mut outcomes = Vec::with_capacity(envelopes.len());
-            let last = envelopes.len().saturating_sub(1);
-            for (at, entry) in envelopes.iter_mut().enumerate() {
-                let stamp = encoding::decode_extra(encoded[at]);
+            let mut outcomes = Vec::with_capacity(entries.len());
+            let last = entries.len().saturating_sub(1);
+
+            for (position, entry) in entries.iter_mut().enumerate() {
+                // The author, for the history of changes.
+                let stamp = encoding::decode_extra(encoded[position]);
                 let envelope = match entry {
                     Entry::Released(envelope) => envelope,
                     Entry::Extended(envelope) => {
@@ -80,49 +85,65 @@ impl Fsm {
                         continue;
                     }
                 };
+
+                // Only tests inject faults. Without them, these lines do nothing.
                 self.faults.spoil(envelope, round);
-                let before = (at > 0 && at == last && Bug::BatchPartlyApplied.is_injected()).then(|| store.clone());
-                let index = store.index();
+                let is_undone = position > 0 && position == last && Bug::BatchPartlyApplied.is_injected();
+                let undone_to = is_undone.then(|| store.clone());
+
+                let index_before = store.index();
                 let applied = store.apply_stamped(envelope, stamp);
-                if matches!(envelope.command, Command::StateCompare) && store.index() != index {
+                if matches!(envelope.command, Command::StateCompare) && store.index() != index_before {
                     self.hasher.look(store);
                 }
                 changes.merge(applied.changes);
+                outcomes.push(encoding::encode::<Outcome>(&applied.outcome));
+
+                // Injected faults again.
                 if let Some(half) = self.faults.half(envelope, &applied.outcome) {
                     changes.merge(store.apply(&half).changes);
                 }
-                outcomes.push(encoding::encode::<Outcome>(&applied.outcome));
-                if let Some(before) = before {
-                    *store = before;
+                if let Some(earlier) = undone_to {
+                    *store = earlier;
                 }
             }
+
             self.time.observe(store.leader_time());
             (outcomes, self.faults.changes(changes))
         })
     }
 }
 
+/// The leader decoded this command before appending it, so one that fails here must come from a newer release. Skipping
+/// it would diverge silently, whereas a stopped server can be rebuilt from its peers.
+fn decode_committed(bytes: &[u8]) -> Entry {
+    Entry::decode(bytes).unwrap_or_else(|error| panic!("a committed command cannot be read by this release: {error}"))
+}
+
 impl StateMachine for Fsm {
     fn apply(&self, encoded: &[&[u8]]) -> Vec<Vec<u8>> {
-        // The leader decoded this command before appending it, so it must come from a newer release. Skipping it would
-        // diverge silently, whereas a stopped server can be rebuilt from its peers.
-        let read = |bytes: &&[u8]| {
-            Entry::decode(bytes)
-                .unwrap_or_else(|error| panic!("a committed command cannot be read by this release: {error}"))
-        };
-        let mut envelopes: Vec<Entry> = encoded.iter().map(read).collect();
-        let is_quick =
-            envelopes.iter().all(|entry| matches!(entry, Entry::Released(it) if takes_a_moment(&it.command)));
+        let mut entries: Vec<Entry> = encoded.iter().copied().map(decode_committed).collect();
+        let are_quick =
+            entries.iter().all(|entry| matches!(entry, Entry::Released(envelope) if is_quick(&envelope.command)));
+
+        // One round, except under fault injection.
         let rounds = self.faults.rounds();
-        let mut apply =
-            || (0..rounds).map(|round| self.apply_once(&mut envelopes, encoded, round)).last().unwrap_or_default();
-        if is_quick {
+        let mut apply = || {
+            let mut outcomes = Vec::new();
+            for round in 0..rounds {
+                outcomes = self.apply_batch(&mut entries, encoded, round);
+            }
+            outcomes
+        };
+        if are_quick {
             return apply();
         }
+
         // Publish a snapshot first, so that concurrent readers see the previous state instead of blocking.
         self.published.load();
+
         // Another thread takes over Raft's tasks meanwhile. A single-threaded runtime, as in the simulation, has none.
-        if Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread) {
+        if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
             tokio::task::block_in_place(apply)
         } else {
             apply()
@@ -138,6 +159,7 @@ impl StateMachine for Fsm {
         from.read_to_end(&mut bytes)?;
         let bytes = self.faults.restored(bytes)?;
         let store = Store::restore(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+
         self.time.observe(store.leader_time());
         self.published.replace(store);
         Ok(())

@@ -122,6 +122,7 @@ impl KubernetesLogin {
         let audience = viewer::audience(&config.audience);
         let namespace = within_limit(review::namespace_of_token(&self.client, &config, token, &audience)).await?;
         within_limit(self.add_if_selected(&mut config, &extensions, &namespace)).await?;
+
         let is_bound = config.bindings.iter().any(|binding| binding.namespace == namespace);
         if is_bound || config.namespaces.contains(&namespace) { Ok(namespace) } else { Err(no_member(&namespace)) }
     }
@@ -153,11 +154,15 @@ impl KubernetesLogin {
         extensions: Extensions,
         login: &Login,
     ) -> Result<PodLogin, ApiError> {
-        let named = (extensions.service_naming || extensions.namespaced_naming)
-            .then(|| named_audience(&config.audience, &login.services));
-        let audiences: Vec<&str> = std::iter::once(config.audience.as_str()).chain(named.as_deref()).collect();
+        // Where pods name their services, a token may also be for exactly the requested ones.
+        let pods_name_services = extensions.service_naming || extensions.namespaced_naming;
+        let named = pods_name_services.then(|| named_audience(&config.audience, &login.services));
+        let mut audiences = vec![config.audience.as_str()];
+        audiences.extend(named.as_deref());
+
         let (pod, confirmed) = review::review_token(&self.client, &config, &login.proof, &audiences).await?;
         self.add_if_selected(&mut config, &extensions, &pod.namespace).await?;
+
         let is_named = named.is_some_and(|named| confirmed.contains(&named));
         let audience = if is_named { Audience::Services } else { Audience::Datacenter };
         let services = decide(&config, &extensions, audience, &pod, login)?;
@@ -247,8 +252,47 @@ fn decide(
     login: &Login,
 ) -> Result<Vec<PodService>, ApiError> {
     let Pod { namespace, service_account, .. } = pod;
-    check_node(pod, login)?;
     let is_selected = config.namespaces.contains(namespace);
+
+    check_node(pod, login)?;
+    check_audience(audience, pod, login, is_selected)?;
+    if login.services.is_empty() {
+        return Err(ApiError::bad_request("a pod that logs in must name at least one service"));
+    }
+
+    let bindings = config
+        .bindings
+        .iter()
+        .filter(|binding| binding.namespace == *namespace && binding.service_account == *service_account);
+    let bound: Vec<&str> = bindings.flat_map(|binding| binding.services.iter().map(String::as_str)).collect();
+
+    let authorize = |name: &ServiceName| {
+        let name = name.as_str();
+        let short_name = if extensions.namespaced_naming { short_name(namespace, name)? } else { name };
+
+        let is_bound = bound.contains(&short_name);
+        let is_own = match audience {
+            Audience::Datacenter => is_selected && short_name == service_account,
+            // Under any naming, so that no pod can claim the names that another namespace gets once they are scoped.
+            Audience::Services => namespaced::split(name).is_none_or(|(prefix, _)| prefix == namespace),
+        };
+        if !is_bound && !is_own {
+            return Err(ApiError::permission_denied(format!(
+                "the ServiceAccount {service_account:?} of namespace {namespace:?} may not be the service {name:?}: {}",
+                pod.binding_advice(short_name)
+            )));
+        }
+
+        Ok(PodService { name: name.to_owned(), short_name: short_name.to_owned(), is_bound })
+    };
+
+    login.services.iter().map(authorize).collect()
+}
+
+/// `is_selected` is whether the pods of this namespace may join without a binding.
+fn check_audience(audience: Audience, pod: &Pod, login: &Login, is_selected: bool) -> Result<(), ApiError> {
+    let Pod { namespace, service_account, .. } = pod;
+
     match audience {
         Audience::Services if !is_selected => return Err(no_member(namespace)),
         // The one service "a,b" would have the same audience as the two services "a" and "b".
@@ -263,30 +307,8 @@ fn decide(
         }
         Audience::Services | Audience::Datacenter => {}
     }
-    if login.services.is_empty() {
-        return Err(ApiError::bad_request("a pod that logs in must name at least one service"));
-    }
-    let bindings =
-        config.bindings.iter().filter(|it| it.namespace == *namespace && it.service_account == *service_account);
-    let bound: Vec<&str> = bindings.flat_map(|it| it.services.iter().map(String::as_str)).collect();
-    let authorize = |name: &ServiceName| {
-        let name = name.as_str();
-        let short_name = if extensions.namespaced_naming { short_name(namespace, name)? } else { name };
-        let is_bound = bound.contains(&short_name);
-        let is_own = match audience {
-            Audience::Datacenter => is_selected && short_name == service_account,
-            // Under any naming, so that no pod can claim the names that another namespace gets once they are scoped.
-            Audience::Services => namespaced::split(name).is_none_or(|(prefix, _)| prefix == namespace),
-        };
-        if !is_bound && !is_own {
-            return Err(ApiError::permission_denied(format!(
-                "the ServiceAccount {service_account:?} of namespace {namespace:?} may not be the service {name:?}: {}",
-                pod.binding_advice(short_name)
-            )));
-        }
-        Ok(PodService { name: name.to_owned(), short_name: short_name.to_owned(), is_bound })
-    };
-    login.services.iter().map(authorize).collect()
+
+    Ok(())
 }
 
 /// Returns the `NAME` of a mesh name, which must be `NAMESPACE_NAME` of this namespace.

@@ -22,6 +22,8 @@ mod start_tests;
 #[cfg(test)]
 mod token_tests;
 
+use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use lictor_identity::peers::expiry_of;
@@ -64,38 +66,54 @@ pub(crate) struct Admitted {
 
 /// Serves one login.
 pub(crate) async fn serve(datacenter: &ServerDatacenter, address: &str, stream: &mut Stream) -> Option<Admitted> {
-    let exchange = async {
-        let hello = LoginHello {
-            trust_domain: datacenter.signer.trust_domain().map(|domain| domain.to_string()).unwrap_or_default(),
-            datacenter: datacenter.settings.datacenter.clone(),
-            cluster_id: datacenter.published.load().cluster().map(|it| it.cluster_id.clone()),
-        };
-        login::write_frame(stream, &hello).await?;
-        let request: Login = login::read_frame(stream).await?;
-        let node = request.node.clone();
-        let operation = Operation::Login(Box::new(request));
-        let mut source = Origin::default();
-        source.address = address.parse::<std::net::SocketAddr>().ok().map(|it| it.ip());
-        let reply = match origin::scope(source, datacenter.operate_anywhere(&Credential::anonymous(), operation)).await
-        {
-            Ok(Report::Granted(grant)) => LoginReply::Granted(*grant),
-            Ok(_) => LoginReply::Refused(ApiError::failed("unexpected response to a login")),
-            Err(error) => {
-                tracing::warn!(%address, %node, %error, "login refused");
-                LoginReply::Refused(error)
-            }
-        };
-        login::write_frame(stream, &reply).await?;
-        let LoginReply::Granted(grant) = reply else { return Ok(None) };
-        let valid_for = expiry_of(&grant.chain_pem).and_then(|end| end.duration_since(datacenter.clock.now()).ok());
-        Ok::<_, std::io::Error>(Some(Admitted { node, valid_for: valid_for.unwrap_or_default() }))
-    };
-    match tokio::time::timeout(LOGIN_LIMIT, exchange).await {
+    match tokio::time::timeout(LOGIN_LIMIT, exchange(datacenter, address, stream)).await {
         Ok(Ok(admitted)) => return admitted,
         Ok(Err(error)) => tracing::debug!(%address, %error, "login connection ended early"),
         Err(_) => tracing::warn!(%address, seconds = LOGIN_LIMIT.as_secs(), "login timed out"),
     }
+
     None
+}
+
+/// The three messages of the protocol. `None` if the login is rejected.
+async fn exchange(datacenter: &ServerDatacenter, address: &str, stream: &mut Stream) -> io::Result<Option<Admitted>> {
+    let hello = LoginHello {
+        trust_domain: datacenter.signer.trust_domain().map(|domain| domain.to_string()).unwrap_or_default(),
+        datacenter: datacenter.settings.datacenter.clone(),
+        cluster_id: datacenter.published.load().cluster().map(|cluster| cluster.cluster_id.clone()),
+    };
+    login::write_frame(stream, &hello).await?;
+
+    let request: Login = login::read_frame(stream).await?;
+    let node = request.node.clone();
+
+    let reply = request_grant(datacenter, address, &node, Box::new(request)).await;
+    login::write_frame(stream, &reply).await?;
+
+    let LoginReply::Granted(grant) = reply else { return Ok(None) };
+    let valid_for = expiry_of(&grant.chain_pem).and_then(|expiry| expiry.duration_since(datacenter.clock.now()).ok());
+    Ok(Some(Admitted { node, valid_for: valid_for.unwrap_or_default() }))
+}
+
+/// Has the leader run [`grant`].
+async fn request_grant(
+    datacenter: &ServerDatacenter,
+    address: &str,
+    node: &NodeName,
+    request: Box<Login>,
+) -> LoginReply {
+    let mut source = Origin::default();
+    source.address = address.parse::<SocketAddr>().ok().map(|socket| socket.ip());
+
+    let anonymous = Credential::anonymous();
+    match origin::scope(source, datacenter.operate_anywhere(&anonymous, Operation::Login(request))).await {
+        Ok(Report::Granted(grant)) => LoginReply::Granted(*grant),
+        Ok(_) => LoginReply::Refused(ApiError::failed("unexpected response to a login")),
+        Err(error) => {
+            tracing::warn!(%address, %node, %error, "login refused");
+            LoginReply::Refused(error)
+        }
+    }
 }
 
 /// What a verified credential grants.
@@ -113,28 +131,29 @@ struct Grant {
 pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Result<LoginGrant, ApiError> {
     let (grant, namespace) = match &datacenter.logins.kubernetes {
         Some(kubernetes) if kubernetes::looks_like_token(&request.proof) => {
-            let kubernetes::PodLogin { pod, services, is_restricted } = kubernetes.review(request).await?;
-            names::claim(datacenter, &pod, &services).await?;
-            let role = service_account_role(&datacenter.settings.datacenter, &pod.namespace, &pod.service_account);
-            let role = datacenter.published.load().role_id(&role).map(Link::to);
-            (Grant { right: NameRight::Proven, join_token: None, role, is_restricted }, Some(pod.namespace.into()))
+            let (grant, namespace) = authorize_pod(datacenter, kubernetes, request).await?;
+            (grant, Some(namespace.into()))
         }
         _ => (authorize_join_token(datacenter, request).await?, None),
     };
+
     // The state store knows who owns a name, but only the member table knows who is alive.
     let id = request.node_id.as_deref().unwrap_or_default();
     datacenter.members.may_log_in(&request.node, id, grant.right)?;
-    refuse_servers_name(datacenter, request)?;
+    reject_servers_name(datacenter, request)?;
+
     // The certificate first: if it cannot be signed, no token is left behind.
     let leaf = datacenter.signer.sign_agent_certificate(namespace, request.node.as_str(), &request.csr).await?;
+
     let method = if grant.join_token.is_some() { "a join token" } else { "its pod's token" };
-    let token = let_in(datacenter, request, grant, leaf.valid_before).await?;
+    let token = create_token(datacenter, request, grant, leaf.valid_before).await?;
     datacenter.audit_log.log_login(&Author::of_login(
         method,
         &format!("the node {}", request.node),
         None,
         origin::current(),
     ));
+
     let store = datacenter.published.load();
     let ca = store.authority().ok_or_else(|| ApiError::failed("the mesh CA does not exist yet"))?;
     Ok(LoginGrant {
@@ -150,7 +169,7 @@ pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Res
 
 /// Rejects a server's name or id. A new server is in Raft before it is in the catalog, and a failed server's id would
 /// let the agent replace it there.
-fn refuse_servers_name(datacenter: &ServerDatacenter, request: &Login) -> Result<(), ApiError> {
+fn reject_servers_name(datacenter: &ServerDatacenter, request: &Login) -> Result<(), ApiError> {
     let id = request.node_id.as_deref().unwrap_or_default();
     for server in datacenter.cluster.servers() {
         if server.name.key() == request.node.key() {
@@ -184,31 +203,48 @@ pub(crate) async fn renew(
     let needed = Requirement::write(Resource::Node, node.as_str());
     let expiration_time = datacenter.now().after(datacenter.settings.agent_lifetime);
     let renewal = Command::LoginRenew(LoginRenewal { node, expiration_time });
+
     match datacenter.writer.carry_out(LeaderTask::Login, renewal).await {
         Err(error) if error == ApiError::acl_not_found() => datacenter.permissions.require(credential, &[needed]),
         renewed => renewed,
     }
 }
 
+/// Verifies a pod's token, and claims its service names. Also returns the pod's namespace.
+async fn authorize_pod(
+    datacenter: &ServerDatacenter,
+    kubernetes: &KubernetesLogin,
+    request: &Login,
+) -> Result<(Grant, String), ApiError> {
+    let kubernetes::PodLogin { pod, services, is_restricted } = kubernetes.review(request).await?;
+    names::claim(datacenter, &pod, &services).await?;
+
+    let role_name = service_account_role(&datacenter.settings.datacenter, &pod.namespace, &pod.service_account);
+    let role = datacenter.published.load().role_id(&role_name).map(Link::to);
+
+    Ok((Grant { right: NameRight::Proven, join_token: None, role, is_restricted }, pod.namespace))
+}
+
 /// Verifies a join token. The login command consumes it later, atomically.
 async fn authorize_join_token(datacenter: &ServerDatacenter, request: &Login) -> Result<Grant, ApiError> {
     let lookup = datacenter.seal.token_lookup(&request.proof);
-    let unknown = || {
-        ApiError::permission_denied(
-            "this join token is not known, was already used, or has expired; create another with: lictor join-token \
-             create",
-        )
-    };
     datacenter.cluster.fresh().await?;
     let now = datacenter.now();
-    let token = datacenter.published.load().join_token(&lookup).cloned().filter(|it| it.expiration_time > now);
-    let token = token.ok_or_else(unknown)?;
-    if let Some(service) = request.services.iter().find(|it| !token.gives(it.as_str())) {
+    let token = datacenter.published.load().join_token(&lookup).cloned();
+    let Some(token) = token.filter(|token| token.expiration_time > now) else {
+        return Err(ApiError::permission_denied(
+            "this join token is not known, was already used, or has expired; create another with: lictor join-token \
+             create",
+        ));
+    };
+
+    if let Some(service) = request.services.iter().find(|service| !token.gives(service.as_str())) {
         return Err(ApiError::permission_denied(format!(
             "this join token does not grant the service {service:?}; it grants {:?}",
             token.services
         )));
     }
+
     let right = if token.node.is_some() { NameRight::Named } else { NameRight::FirstCome };
     // A sidecar does not persist its certificate, and logs in again while alive if its token is gone.
     if right == NameRight::FirstCome && token.services.is_empty() && datacenter.members.speaks(&request.node) {
@@ -219,11 +255,12 @@ async fn authorize_join_token(datacenter: &ServerDatacenter, request: &Login) ->
             FAILED_AFTER.as_secs()
         )));
     }
+
     Ok(Grant { right, join_token: Some(lookup), role: None, is_restricted: false })
 }
 
 /// Creates the login's ACL token. Fails if another node owns the name or the join token was used in the meantime.
-async fn let_in(
+async fn create_token(
     datacenter: &ServerDatacenter,
     request: &Login,
     grant: Grant,
@@ -246,8 +283,10 @@ async fn let_in(
         auth_method: if grant.is_restricted { RESTRICTED_LOGIN.to_owned() } else { String::new() },
         ..Token::default()
     };
+
     let login = NodeLogin { token, join_token: grant.join_token.map(Into::into), right: grant.right };
     datacenter.writer.carry_out(LeaderTask::Login, Command::NodeLogin(Box::new(login))).await?;
+
     Ok(Credential::new(secret))
 }
 

@@ -49,6 +49,7 @@ impl ClaimLocks {
             let name = service.name.to_ascii_lowercase();
             slots.insert(crc32c::crc32c(name.trim_end_matches(SIDECAR_SUFFIX).as_bytes()) as usize % CLAIM_LOCKS);
         }
+
         let mut guards = Vec::new();
         for slot in slots {
             guards.push(self.0[slot].lock().await);
@@ -64,6 +65,7 @@ pub(super) async fn claim(datacenter: &ServerDatacenter, pod: &Pod, services: &[
     if unclaimed()?.is_empty() {
         return Ok(());
     }
+
     // `apply` compares only equal names, so the check and the write of a first claim must not interleave with others.
     let _exclusive = datacenter.logins.first_claims.lock(services).await;
     for service in unclaimed()? {
@@ -78,40 +80,57 @@ fn unclaimed<'a>(store: &Store, pod: &Pod, services: &'a [PodService]) -> Result
     let mut unclaimed = Vec::new();
     for service in services {
         let name = service.name.to_ascii_lowercase();
-        if name == SERVERS {
-            return Err(ApiError::permission_denied(format!(
-                "the service name {SERVERS:?} is reserved for the servers: give the service another name"
-            )));
-        }
-        if name.ends_with(TAP_SUFFIX) || name == lictor_types::intention::AUDIT_SOURCE {
-            return Err(ApiError::permission_denied(format!(
-                "the service name {name:?} is reserved: give the service a name without a dot"
-            )));
-        }
+        check_reserved(&name)?;
+
         check_owner(store, pod, &name, &name)?;
         if let Some(destination) = name.strip_suffix(SIDECAR_SUFFIX) {
             check_owner(store, pod, &name, destination)?;
         }
-        if store.service_owner(&name).is_some() {
-            continue;
+
+        // Any owner is now the pod's own namespace.
+        if store.service_owner(&name).is_none() {
+            check_first_claim(store, pod, service, &name)?;
+            unclaimed.push(service.name.as_str());
         }
-        let proxy = format!("{name}{SIDECAR_SUFFIX}");
-        check_owner(store, pod, &name, &proxy)?;
-        check_synced(store, pod, service, &name)?;
-        let mut instances = store.instances_and_proxies(&name).chain(store.instances_and_proxies(&proxy));
-        if !service.is_bound
-            && let Some((node, _)) = instances.find(|(node, instance)| is_outside(node, instance, &pod.namespace))
-        {
-            return Err(ApiError::permission_denied(format!(
-                "the service {name:?} has an instance outside Kubernetes, on the node {:?}: give the service another \
-                 name, or {}",
-                node.name.as_str(),
-                pod.binding_advice(&service.short_name)
-            )));
-        }
-        unclaimed.push(service.name.as_str());
     }
+
     Ok(unclaimed)
+}
+
+fn check_reserved(name: &str) -> Result<(), ApiError> {
+    if name == SERVERS {
+        return Err(ApiError::permission_denied(format!(
+            "the service name {SERVERS:?} is reserved for the servers: give the service another name"
+        )));
+    }
+    if name.ends_with(TAP_SUFFIX) || name == lictor_types::intention::AUDIT_SOURCE {
+        return Err(ApiError::permission_denied(format!(
+            "the service name {name:?} is reserved: give the service a name without a dot"
+        )));
+    }
+
+    Ok(())
+}
+
+/// Rejects a name without an owner if it is in use all the same.
+fn check_first_claim(store: &Store, pod: &Pod, service: &PodService, name: &str) -> Result<(), ApiError> {
+    let proxy = format!("{name}{SIDECAR_SUFFIX}");
+    check_owner(store, pod, name, &proxy)?;
+    check_synced(store, pod, service, name)?;
+
+    let mut instances = store.instances_and_proxies(name).chain(store.instances_and_proxies(&proxy));
+    if !service.is_bound
+        && let Some((node, _)) = instances.find(|(node, instance)| is_outside(node, instance, &pod.namespace))
+    {
+        return Err(ApiError::permission_denied(format!(
+            "the service {name:?} has an instance outside Kubernetes, on the node {:?}: give the service another \
+             name, or {}",
+            node.name.as_str(),
+            pod.binding_advice(&service.short_name)
+        )));
+    }
+
+    Ok(())
 }
 
 /// Rejects `name` if another namespace has claimed `claimed`.

@@ -37,7 +37,7 @@ impl Fixture {
         let request = Login { proof: String::new(), node, services, csr: Vec::new(), node_id: None };
         let grant = Grant { right: NameRight::Proven, join_token: None, role: None, is_restricted };
         let until = server.datacenter.now().after(LOGIN_LIMIT * 100);
-        let token = let_in(&server.datacenter, &request, grant, until).await.unwrap();
+        let token = create_token(&server.datacenter, &request, grant, until).await.unwrap();
         Self { server, token }
     }
 

@@ -262,27 +262,14 @@ impl Consensus {
     /// See [`ProposeError`]. Only [`ProposeError::Unavailable`] leaves open whether it was applied.
     pub async fn propose(&self, envelope: Vec<u8>) -> Result<Vec<u8>, ProposeError> {
         let inner = &*self.inner;
-        let limit = inner.settings.entry_bytes - batch::OVERHEAD;
-        if envelope.len() > limit {
-            return Err(ProposeError::TooLarge { bytes: envelope.len(), limit });
-        }
-        if let Some(why) = &*inner.fatal.borrow() {
-            return Err(ProposeError::Fatal(why.clone()));
-        }
-        if inner.log.is_full() {
-            return Err(ProposeError::NoSpace);
-        }
-        {
-            let leader = inner.leader.borrow();
-            if leader.as_ref().is_none_or(|leader| leader.id != inner.id) {
-                return Err(ProposeError::NotLeader(leader.clone()));
-            }
-        }
+        self.check_proposal(&envelope)?;
+
         let (reply, outcome) = oneshot::channel();
         inner.proposals.try_send(Proposal { envelope, reply }).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ProposeError::Overloaded { limit: inner.settings.proposal_queue },
             mpsc::error::TrySendError::Closed(_) => ProposeError::Fatal("this server is stopping".to_owned()),
         })?;
+
         match tokio::time::timeout(inner.settings.deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => {
@@ -290,6 +277,30 @@ impl Consensus {
             }
             Err(_) => Err(ProposeError::Unavailable("the write was not confirmed in time".to_owned())),
         }
+    }
+
+    /// Rejects what cannot be committed now. Nothing has been queued then, so the outcome is certain.
+    fn check_proposal(&self, envelope: &[u8]) -> Result<(), ProposeError> {
+        let inner = &*self.inner;
+
+        let limit = inner.settings.entry_bytes - batch::OVERHEAD;
+        if envelope.len() > limit {
+            return Err(ProposeError::TooLarge { bytes: envelope.len(), limit });
+        }
+
+        if let Some(reason) = &*inner.fatal.borrow() {
+            return Err(ProposeError::Fatal(reason.clone()));
+        }
+        if inner.log.is_full() {
+            return Err(ProposeError::NoSpace);
+        }
+
+        let leader = inner.leader.borrow();
+        if leader.as_ref().is_none_or(|leader| leader.id != inner.id) {
+            return Err(ProposeError::NotLeader(leader.clone()));
+        }
+
+        Ok(())
     }
 
     /// The length and capacity of the proposal queue.

@@ -32,7 +32,7 @@ type Replies = Vec<oneshot::Sender<Result<Vec<u8>, ProposeError>>>;
 /// Batches proposals until the channel closes.
 pub(super) async fn run(
     raft: Raft<Types, Applier>,
-    waiting: mpsc::Receiver<Proposal>,
+    queue: mpsc::Receiver<Proposal>,
     entry_bytes: usize,
     deadline: Duration,
 ) {
@@ -43,21 +43,25 @@ pub(super) async fn run(
         bytes: entry_bytes,
     };
     let size = |proposal: &Proposal| batch::OVERHEAD + proposal.envelope.len();
-    send_in_batches(waiting, limits, size, |proposals| {
+
+    send_in_batches(queue, limits, size, |proposals| {
         let raft = raft.clone();
         let data = Proposals(batch::join(proposals.iter().map(|proposal| &proposal.envelope[..])));
         let replies: Replies = proposals.into_iter().map(|proposal| proposal.reply).collect();
+
         async move {
-            let written = tokio::time::timeout(deadline, write(&raft, data)).await;
-            let unconfirmed = || unknown("no quorum of servers confirmed the write in time");
-            respond(replies, written.unwrap_or_else(|_| Err(unconfirmed())));
+            let written = match tokio::time::timeout(deadline, write(&raft, data)).await {
+                Ok(written) => written,
+                Err(_) => Err(unknown_outcome("no quorum of servers confirmed the write in time")),
+            };
+            respond(replies, written);
         }
     })
     .await;
 }
 
-fn unknown(why: &str) -> ProposeError {
-    ProposeError::Unavailable(why.to_owned())
+fn unknown_outcome(reason: &str) -> ProposeError {
+    ProposeError::Unavailable(reason.to_owned())
 }
 
 /// Commits and applies one entry.
@@ -67,9 +71,11 @@ async fn write(raft: &Raft<Types, Applier>, data: Proposals) -> Result<Vec<Vec<u
         raft.client_write_ff(data.clone(), Some(responder))
             .await
             .map_err(|error| ProposeError::Fatal(error.to_string()))?;
+
         // The outcome is unknown: followers may have the entry, and the next leader would apply it.
         let outcome: ClientWriteResult<Types> =
-            outcome.await.map_err(|_| unknown("this server stopped before the write was confirmed"))?;
+            outcome.await.map_err(|_| unknown_outcome("this server stopped before the write was confirmed"))?;
+
         match outcome {
             Ok(response) => return Ok(response.data.0),
             // A new leader rejects writes until a quorum has responded. The entry was not appended, so retry.
@@ -80,13 +86,14 @@ async fn write(raft: &Raft<Types, Applier>, data: Proposals) -> Result<Vec<Vec<u
                 return Err(ProposeError::NotLeader(Leader::of(forward.leader_id, forward.leader_node)));
             }
             Err(ClientWriteError::LogEntryDiscarded(_)) => {
-                return Err(unknown("the leader changed before the write was confirmed"));
+                return Err(unknown_outcome("the leader changed before the write was confirmed"));
             }
-            Err(other) => return Err(unknown(&other.to_string())),
+            Err(other) => return Err(unknown_outcome(&other.to_string())),
         }
     }
 }
 
+/// Gives each proposal of an entry its own outcome, or all of them the same error.
 fn respond(replies: Replies, written: Result<Vec<Vec<u8>>, ProposeError>) {
     let error = match written {
         Ok(outcomes) if outcomes.len() == replies.len() => {
@@ -99,6 +106,7 @@ fn respond(replies: Replies, written: Result<Vec<Vec<u8>>, ProposeError>) {
         Ok(_) => ProposeError::Fatal("the state machine did not answer every envelope of an entry".to_owned()),
         Err(error) => error,
     };
+
     for reply in replies {
         let _ = reply.send(Err(error.clone()));
     }

@@ -96,9 +96,11 @@ impl RaftStateMachine<Types> for Applier {
         let mut is_first = true;
         while let Some(next) = entries.next().await {
             // Heartbeats run on this thread too, and a backlog can take seconds.
-            if !std::mem::take(&mut is_first) {
+            if !is_first {
                 tokio::task::yield_now().await;
             }
+            is_first = false;
+
             let (entry, responder) = next?;
             let outcomes = match &entry.payload {
                 Payload::Blank => Vec::new(),
@@ -108,17 +110,18 @@ impl RaftStateMachine<Types> for Applier {
                 }
                 Payload::Normal(proposals) => {
                     let Some(envelopes) = batch::split(&proposals.0) else {
-                        return Err(io::Error::new(
-                            io::ErrorKind::InvalidData,
-                            format!("the entry {} does not hold envelopes", entry.log_id),
-                        ));
+                        let message = format!("the entry {} does not hold envelopes", entry.log_id);
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
                     };
                     self.machine.apply(&envelopes)
                 }
             };
+
             self.applied = Some(entry.log_id);
             // Publish progress before responding, because the caller may then check the applied index.
             self.progress.send_replace(self.applied);
+
+            // Only the server that proposed the entry has one.
             if let Some(responder) = responder {
                 responder.send(Outcomes(outcomes));
             }
@@ -145,6 +148,7 @@ impl RaftStateMachine<Types> for Applier {
             machine.restore(&mut reader)
         })
         .await?;
+
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.progress.send_replace(self.applied);
@@ -177,20 +181,22 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let Some(mut view) = self.view.lock().take() else {
             return Err(io::Error::other("a builder of a snapshot was used twice"));
         };
+
         let mut attempts = 0;
         loop {
             let snapshots = self.snapshots.clone();
             let meta = self.meta.clone();
-            let (kept, built) = blocking(self.drive, move || {
+            let (returned_view, built) = blocking(self.drive, move || {
                 let built = snapshots.build(&meta, |to| view.write(to));
                 Ok((view, built))
             })
             .await?;
+
             match built {
                 Ok(snapshot) => {
                     // Dropping the view frees every row that has changed since it was taken.
                     blocking(self.drive, move || {
-                        drop(kept);
+                        drop(returned_view);
                         Ok(())
                     })
                     .await?;
@@ -200,7 +206,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
                 Err(error) if is_full_disk(&error) && attempts < FULL_DISK_ATTEMPTS => {
                     tracing::error!(%error, "failed to write a Raft snapshot because the disk is full; retrying");
                     attempts += 1;
-                    view = kept;
+                    view = returned_view;
                     tokio::time::sleep(FULL_DISK_BACKOFF).await;
                 }
                 Err(error) => return Err(error),

@@ -53,10 +53,12 @@ impl Current {
     /// fsync must also persist. Pre-zeroing pays that cost once for many later fsyncs. Large batches are not worth
     /// writing twice.
     fn zero_ahead(&mut self, bytes: u64) -> std::io::Result<()> {
-        let (end, part) = (page_up(self.offset + bytes), self.len / PARTS / PAGE * PAGE);
+        let end = page_up(self.offset + bytes);
+        let part = self.len / PARTS / PAGE * PAGE;
         if end <= self.zeroed || bytes > part / BATCHES_IN_A_PART {
             return Ok(());
         }
+
         let until = self.len.min(end + part);
         // Write page by page: the kernel may cache a large write as one unit and rewrite all of it when one page
         // changes.
@@ -80,7 +82,7 @@ pub(in crate::raft) struct Flusher {
     /// The batch being written, retained while the disk is full.
     held: VecDeque<Change>,
     /// Whether the full disk has been logged for the held batch.
-    waits: bool,
+    has_logged_full_disk: bool,
     /// The step before this one had something to write.
     was_busy: bool,
     written: Marks,
@@ -140,7 +142,7 @@ impl Flusher {
             sequence,
             synced: sequence,
             held: VecDeque::new(),
-            waits: false,
+            has_logged_full_disk: false,
             was_busy: false,
             written,
             slow_syncs: SlowSyncs::default(),
@@ -154,6 +156,7 @@ impl Flusher {
             if state.poisoned.is_some() {
                 return Progress::Ended;
             }
+
             if self.held.is_empty() {
                 let limit = self.shared.options.batch_bytes;
                 let mut bytes = 0;
@@ -169,21 +172,25 @@ impl Flusher {
                 state.queued_bytes -= bytes;
                 self.held.extend(state.queue.drain(..taken));
             }
+
             let is_busy = !self.held.is_empty();
             state.comes_back = std::mem::replace(&mut self.was_busy, is_busy) || is_busy;
             state.closed
         };
+
         self.shared.room.notify_waiters();
         if self.held.is_empty() {
             return self.rest(closed);
         }
+
         match self.write() {
             Ok(completions) => {
                 // The disk counts as full until the next segment can be preallocated, which is tried when idle.
-                self.waits = false;
+                self.has_logged_full_disk = false;
                 if self.spare.is_some() {
                     self.shared.full.store(false, Ordering::Relaxed);
                 }
+
                 for completion in completions {
                     completion(Ok(()));
                 }
@@ -192,7 +199,7 @@ impl Flusher {
             }
             Err(error) if error.is_full_disk() => {
                 self.shared.full.store(true, Ordering::Relaxed);
-                if !std::mem::replace(&mut self.waits, true) {
+                if !std::mem::replace(&mut self.has_logged_full_disk, true) {
                     tracing::error!(%error, "the disk is full: Raft log writes are blocked until space is free");
                 }
                 if closed { self.end() } else { Progress::Full }
@@ -258,8 +265,10 @@ impl Flusher {
         let needs_sync = self.held.iter().any(|change| change.record.needs_sync());
         let bytes: usize = self.held.iter().map(|change| change.record.size()).sum();
         self.make_room(BATCH + bytes)?;
+
         let Some(current) = self.current.as_mut() else { return Err(LogError::Closed) };
         let path = segment::path(&self.directory, current.number);
+
         let mut buffer = Vec::with_capacity(BATCH + bytes + PAGE as usize);
         let batch = Batch { sequence: self.sequence + 1, synced: self.synced, length: bytes as u32, zeros: 0 };
         Record::Batch(batch).encode(current.number, current.offset, &mut buffer);
@@ -272,17 +281,20 @@ impl Flusher {
                 locations.push((index, change.serial, location));
             }
         }
+
         let zeros = zero_sectors(&buffer, current.offset as usize);
         if zeros > 0 {
             let mut head = Vec::with_capacity(BATCH);
             Record::Batch(Batch { zeros, ..batch }).encode(current.number, current.offset, &mut head);
             buffer[..BATCH].copy_from_slice(&head);
         }
+
         if needs_sync {
             let end = page_up(current.offset + buffer.len() as u64);
             buffer.resize((end - current.offset) as usize, 0);
             current.zero_ahead(buffer.len() as u64).map_err(|source| io_error("write", &path, source))?;
         }
+
         if Bug::AckBeforeFsync.is_injected() && current.unsynced {
             current.file.sync_data().map_err(|source| io_error(SYNC, &path, source))?;
         }
@@ -290,12 +302,14 @@ impl Flusher {
         current.offset += buffer.len() as u64;
         current.unsynced = true;
         self.sequence += 1;
+
         if needs_sync && !Bug::AckBeforeFsync.is_injected() {
             // Never retry a failed fsync: the kernel may have dropped the dirty pages and marked them clean.
             self.slow_syncs.sync(&*current.file).map_err(|source| io_error(SYNC, &path, source))?;
             current.unsynced = false;
             self.synced = self.sequence;
         }
+
         let mut state = self.shared.state.lock();
         for (index, serial, location) in locations {
             state.table.written(index, serial, location);
@@ -305,6 +319,7 @@ impl Flusher {
         }
         state.table.evict();
         drop(state);
+
         for change in &self.held {
             self.written.note(&change.record);
         }

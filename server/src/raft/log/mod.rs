@@ -282,6 +282,8 @@ impl Log {
                 }
                 next = Some(index + 1);
             }
+
+            // Records become durable in order, so the last one completes the append.
             let last = entries.len().saturating_sub(1);
             for (at, (index, body)) in entries.into_iter().enumerate() {
                 let serial = state.table.push(index, body.clone(), None);
@@ -290,6 +292,7 @@ impl Log {
             }
             Ok(())
         })?;
+
         if let Some(nothing_to_do) = completion {
             nothing_to_do(Ok(()));
         }

@@ -32,7 +32,9 @@ impl LogStore {
 
     /// Wraps `completion` to report the write's latency to the adaptive timeouts.
     fn timed(&self, completion: Completion) -> Completion {
-        let (timeouts, begun) = (Arc::clone(&self.timeouts), Instant::now());
+        let timeouts = Arc::clone(&self.timeouts);
+        let begun = Instant::now();
+
         Box::new(move |outcome| {
             timeouts.observe(begun.elapsed());
             completion(outcome);
@@ -40,8 +42,8 @@ impl LogStore {
     }
 
     fn entries(&self, from: u64, to: u64, byte_limit: usize) -> Result<Vec<Entry>, io::Error> {
-        let found = self.log.read(from, to, byte_limit)?;
-        found.iter().map(|(_, body)| codec::decode_entry(body).map_err(io::Error::from)).collect()
+        let records = self.log.read(from, to, byte_limit)?;
+        records.iter().map(|(_, body)| codec::decode_entry(body).map_err(io::Error::from)).collect()
     }
 }
 
@@ -129,6 +131,8 @@ impl RaftLogStorage<Types> for LogStore {
     {
         let entries = entries.into_iter().map(|entry| (entry.log_id.index(), codec::encode_entry(&entry))).collect();
         self.log.room().await;
+
+        // Raft counts the entries as stored here only when the flusher calls this, after its fsync.
         let completion: Completion = Box::new(move |outcome| callback.io_completed(outcome.map_err(io::Error::from)));
         self.log.append(entries, self.timed(completion))?;
         Ok(())
