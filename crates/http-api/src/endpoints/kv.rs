@@ -23,17 +23,19 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(key): PathSuffix) -> Handle
     if ctx.params.has("keys") {
         return keys(&ctx, key).await;
     }
+
     if ctx.params.has("recurse") {
         let (meta, Answer::KvEntries(entries)) = ctx.read(Query::KvList(key)).await? else { return unexpected() };
-        let entries: Vec<EntryJson<'_>> = entries.iter().map(EntryJson::of).collect();
+        let entries: Vec<EntryJson<'_>> = entries.iter().map(EntryJson::new).collect();
         return if entries.is_empty() { Ok(ReadContext::absent(meta)) } else { ctx.respond(meta, &entries) };
     }
+
     check_key(&key)?;
     let (meta, Answer::KvEntry(entry)) = ctx.read(Query::KvGet(key)).await? else { return unexpected() };
     match entry {
         None => Ok(ReadContext::absent(meta)),
         Some(entry) if ctx.params.has("raw") => Ok(meta.onto(raw(entry.value))),
-        Some(entry) => ctx.respond(meta, &[EntryJson::of(&entry)]),
+        Some(entry) => ctx.respond(meta, &[EntryJson::new(&entry)]),
     }
 }
 
@@ -41,8 +43,12 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(key): PathSuffix) -> Handle
 pub(crate) async fn digest(ctx: ReadContext) -> HandlerResult {
     let prefix = ctx.params.get("prefix").unwrap_or_default().to_owned();
     let (meta, Answer::KvEntries(entries)) = ctx.read(Query::KvList(prefix)).await? else { return unexpected() };
+
     let mut context = Context::new(&SHA256);
-    entries.iter().for_each(|entry| digest_entry(&entry.key, &entry.value, |bytes| context.update(bytes)));
+    for entry in &entries {
+        digest_entry(&entry.key, &entry.value, |bytes| context.update(bytes));
+    }
+
     ctx.respond(meta, context.finish().as_ref())
 }
 
@@ -62,7 +68,7 @@ struct EntryJson<'a> {
 }
 
 impl<'a> EntryJson<'a> {
-    fn of(entry: &'a KvEntry) -> Self {
+    fn new(entry: &'a KvEntry) -> Self {
         let KvEntry { lock_index, ref key, flags, ref value, ref session, create_index, modify_index } = *entry;
         Self { lock_index, key, flags, value, session: session.as_deref(), create_index, modify_index }
     }
@@ -96,19 +102,23 @@ async fn keys(ctx: &ReadContext, prefix: String) -> HandlerResult {
 /// that the session can take or release the lock.
 pub(crate) async fn put(ctx: WriteContext, PathSuffix(key): PathSuffix, body: ValueBody) -> HandlerResult {
     check_key(&key)?;
-    if let Some(refused) = conflicting(&ctx.params, &["cas", "acquire", "release"]) {
-        return Ok(refused);
+    if let Some(rejection) = conflicting(&ctx.params, &["cas", "acquire", "release"]) {
+        return Ok(rejection);
     }
+
     let flags = ctx.params.number("flags")?.unwrap_or_default();
-    let verb = match ctx.params.number("cas")? {
-        Some(index) => KvVerb::Cas(Index(index)),
-        None => match (ctx.params.get("acquire"), ctx.params.get("release")) {
-            (Some(session), _) => KvVerb::Lock(session.into()),
-            (None, Some(session)) => KvVerb::Unlock(session.into()),
-            (None, None) => KvVerb::Set,
-        },
+    let verb = if let Some(index) = ctx.params.number("cas")? {
+        KvVerb::Cas(Index(index))
+    } else if let Some(session) = ctx.params.get("acquire") {
+        KvVerb::Lock(session.into())
+    } else if let Some(session) = ctx.params.get("release") {
+        KvVerb::Unlock(session.into())
+    } else {
+        KvVerb::Set
     };
     let command = KvCommand { verb, key, value: body.0.into(), flags };
+
+    // An index or a lock that does not match is no error: the response is `false`.
     let applied = ctx.write(Command::Kv(command)).await?;
     ctx.json(&applied)
 }
@@ -119,22 +129,22 @@ pub(crate) async fn delete(ctx: WriteContext, PathSuffix(key): PathSuffix) -> Ha
     if !recurse {
         check_key(&key)?;
     }
-    if let Some(refused) = conflicting(&ctx.params, &["recurse", "cas"]) {
-        return Ok(refused);
+    if let Some(rejection) = conflicting(&ctx.params, &["recurse", "cas"]) {
+        return Ok(rejection);
     }
+
     let verb = match ctx.params.number("cas")? {
-        _ if recurse => {
-            if may_take_more_than_meant(&key) {
-                tracing::warn!(
-                    prefix = key,
-                    "a recursive delete of a prefix without a trailing \"/\" also deletes sibling keys with that prefix"
-                );
-            }
-            KvVerb::DeleteTree
-        }
+        _ if recurse => KvVerb::DeleteTree,
         Some(index) => KvVerb::DeleteCas(Index(index)),
         None => KvVerb::Delete,
     };
+    if recurse && may_take_more_than_meant(&key) {
+        tracing::warn!(
+            prefix = key,
+            "a recursive delete of a prefix without a trailing \"/\" also deletes sibling keys with that prefix"
+        );
+    }
+
     let applied = ctx.write(Command::Kv(KvCommand { verb, key, value: Vec::new(), flags: 0 })).await?;
     ctx.json(&applied)
 }
@@ -196,7 +206,7 @@ mod tests {
                 modify_index: Index(4),
             };
             let expected = crate::json::to_bytes(&entry, is_pretty).unwrap();
-            assert_eq!(crate::json::to_bytes(&EntryJson::of(&entry), is_pretty).unwrap(), expected, "{length} bytes");
+            assert_eq!(crate::json::to_bytes(&EntryJson::new(&entry), is_pretty).unwrap(), expected, "{length} bytes");
         }
     }
 
