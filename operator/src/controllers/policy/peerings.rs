@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt};
 use lictor_crds::policy::{Kind, PEERING_VERSION};
 use lictor_peering::names::is_label;
+use lictor_peering::token::Token;
 use lictor_pod::gateway::GatewayKind;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Rng, SystemRng};
@@ -310,6 +311,11 @@ impl<'a> Side<'a> {
         let token_id = SystemRng.uuid();
         let response = self.post("/v1/peering/token", &token_id, "").await?;
         let token = response["PeeringToken"].as_str().unwrap_or_default();
+        if self.predates_gateway(token) {
+            let message =
+                "the servers have not yet restarted for spec.gateways.mesh: wait until the ConsulDatacenter is Ready";
+            return Err(Problem::new(Reason::NoGateway, message));
+        }
 
         let id = format!("{}/{name}", self.resource.namespace);
         let annotation = (TOKEN_DIGEST, token_digest(Some(&token_id), Some(token)));
@@ -318,6 +324,22 @@ impl<'a> Side<'a> {
         self.secret = Some(written.map_err(|error| secret_error(name, &error))?);
 
         Ok(true)
+    }
+
+    /// Whether `token` has addresses inside the cluster only because the servers do not yet use the mesh gateway.
+    fn predates_gateway(&self, token: &str) -> bool {
+        let datacenter = self.pass.datacenter;
+        let Some(status) = &datacenter.status else { return false };
+        let is_ready =
+            status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
+        let is_rolled_out = is_ready && status.observed_generation == datacenter.metadata.generation;
+        // Updated servers name themselves only if the `mesh` entry says so.
+        if datacenter.spec.gateways.mesh.is_none() || is_rolled_out {
+            return false;
+        }
+
+        let is_in_cluster = |address: &String| address.split(['.', ':']).any(|label| label == "svc");
+        Token::decode(token).is_ok_and(|token| token.addresses().iter().any(is_in_cluster))
     }
 
     /// Whether the Secret has the acceptor's latest token, and the peer has not deleted the peering.

@@ -53,6 +53,8 @@ pub(crate) struct ServerState {
     /// The user that each write names; empty for none.
     pub users: Vec<String>,
     pub is_down: bool,
+    /// Replaces the generated ones.
+    pub peering_token: Option<String>,
     index: u64,
 }
 
@@ -273,7 +275,8 @@ impl ServerState {
         let name = body["PeerName"].as_str().unwrap_or_default();
         self.writes.push(format!("POST {path}"));
         self.store(format!("/v1/peering/{name}"), json!({ "Name": name, "Meta": body["Meta"], "State": "ACTIVE" }));
-        Ok(json!({ "PeeringToken": format!("token-{}", self.index) }))
+        let token = self.peering_token.clone().unwrap_or_else(|| format!("token-{}", self.index));
+        Ok(json!({ "PeeringToken": token }))
     }
 
     fn put(&mut self, path: &str, body: &Value, cas: Option<u64>) -> Result<Value, Fault> {

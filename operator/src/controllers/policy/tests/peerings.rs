@@ -91,6 +91,45 @@ async fn no_team_peers_and_nothing_foreign_is_overwritten() {
 }
 
 #[tokio::test]
+async fn acceptor_withholds_the_servers_own_addresses_until_they_have_restarted_for_the_gateway() {
+    let mut cluster = Cluster::new("{gateways: {mesh: {}}}");
+    cluster.apply(PeeringAcceptor, PEER, SPEC);
+
+    for (address, is_ready, observed_generation, is_delivered) in [
+        ("dc1-server-0.dc1-server.consul.svc:8503", "False", 2, false),
+        ("dc1-server-0.dc1-server.consul.svc.cluster.local:8503", "True", 1, false),
+        ("198.19.1.1:443", "False", 2, true),
+        // The `mesh` entry has turned peering through gateways off.
+        ("dc1-server-0.dc1-server.consul.svc:8503", "True", 2, true),
+    ] {
+        let mut datacenter = json!(*cluster.cached.datacenters[0]);
+        datacenter["metadata"]["generation"] = json!(2);
+        datacenter["status"]["observedGeneration"] = json!(observed_generation);
+        datacenter["status"]["conditions"] = json!([{
+            "type": "Ready", "status": is_ready, "reason": "", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z",
+        }]);
+        cluster.cached.datacenters[0] = serde_json::from_value(datacenter).map(std::sync::Arc::new).unwrap();
+
+        let token = lictor_peering::token::Token {
+            roots: vec!["PEM".into()],
+            server_addresses: vec![address.into()],
+            server_name: "server.dc1.peering.11111111-2222-3333-4444-555555555555.consul".into(),
+            peer_id: "11111111-2222-3333-4444-555555555555".into(),
+            establishment_secret: "11111111-2222-3333-4444-555555555555".into(),
+            ..Default::default()
+        };
+        cluster.servers.state().peering_token = Some(token.encode());
+        if cluster.api.object(SECRET).is_some() {
+            cluster.api.lose(SECRET);
+        }
+        sync(&cluster).await;
+
+        assert_eq!(cluster.api.object(SECRET).is_some(), is_delivered, "{address} {is_ready}");
+        cluster.assert_synced(PeeringAcceptor, PEER, if is_delivered { STORED } else { "NoGateway" });
+    }
+}
+
+#[tokio::test]
 async fn trusted_team_exports_only_its_own_services() {
     let mut cluster = MeshCluster::new("{profile: Kubernetes, config: {trust: Any}}");
     for (service, synced) in
