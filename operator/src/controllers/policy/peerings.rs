@@ -40,6 +40,8 @@ const OWNER: &str = "lictor-owner";
 const TOKEN: &str = "lictor-token";
 /// The meta key with the [`PEERING_VERSION`] of an acceptor's token.
 const VERSION: &str = "lictor-token-version";
+/// The meta key of a token that was generated before the servers ran with a mesh gateway.
+const BEFORE_GATEWAY: &str = "lictor-token-before-gateway";
 /// The Secret's annotation that ties its token to [`TOKEN`]. It differs after an edit, a restore or an interrupted pass.
 const TOKEN_DIGEST: &str = "lictor.dev/peering-token-digest";
 /// How long the servers may take to reach a peer.
@@ -305,17 +307,17 @@ impl<'a> Side<'a> {
         }
 
         if self.has_current_token() {
-            return Ok(false);
+            if !self.predates_gateway() {
+                return Ok(false);
+            }
+            if !self.servers_use_gateway() {
+                return Err(awaits_restart());
+            }
         }
 
         let token_id = SystemRng.uuid();
         let response = self.post("/v1/peering/token", &token_id, "").await?;
         let token = response["PeeringToken"].as_str().unwrap_or_default();
-        if self.predates_gateway(token) {
-            let message =
-                "the servers have not yet restarted for spec.gateways.mesh: wait until the ConsulDatacenter is Ready";
-            return Err(Problem::new(Reason::NoGateway, message));
-        }
 
         let id = format!("{}/{name}", self.resource.namespace);
         let annotation = (TOKEN_DIGEST, token_digest(Some(&token_id), Some(token)));
@@ -323,23 +325,39 @@ impl<'a> Side<'a> {
         let written = owned_secret::write(&self.secrets, self.resource, content, self.secret.as_ref()).await;
         self.secret = Some(written.map_err(|error| secret_error(name, &error))?);
 
+        if self.bypasses_gateway() && !self.servers_use_gateway() {
+            return Err(awaits_restart());
+        }
         Ok(true)
     }
 
-    /// Whether `token` has addresses inside the cluster only because the servers do not yet use the mesh gateway.
-    fn predates_gateway(&self, token: &str) -> bool {
+    /// Whether the servers run with `spec.gateways.mesh`. They read it only when they start.
+    fn servers_use_gateway(&self) -> bool {
         let datacenter = self.pass.datacenter;
-        let Some(status) = &datacenter.status else { return false };
-        let is_ready =
-            status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
-        let is_rolled_out = is_ready && status.observed_generation == datacenter.metadata.generation;
-        // Updated servers name themselves only if the `mesh` entry says so.
-        if datacenter.spec.gateways.mesh.is_none() || is_rolled_out {
-            return false;
-        }
+        let mut conditions = datacenter.status.iter().flat_map(|status| &status.conditions);
+        let is_rolled_out = conditions.any(|condition| {
+            condition.type_ == "RolloutComplete"
+                && condition.status == "True"
+                && condition.observed_generation == datacenter.metadata.generation
+        });
 
+        datacenter.spec.gateways.mesh.is_some() && is_rolled_out
+    }
+
+    /// Whether the Secret's token has addresses inside the cluster, although the datacenter has a mesh gateway.
+    fn bypasses_gateway(&self) -> bool {
         let is_in_cluster = |address: &String| address.split(['.', ':']).any(|label| label == "svc");
-        Token::decode(token).is_ok_and(|token| token.addresses().iter().any(is_in_cluster))
+        let token = self.token().and_then(|token| Token::decode(token).ok());
+
+        self.pass.datacenter.spec.gateways.mesh.is_some()
+            && token.is_some_and(|token| token.addresses().iter().any(is_in_cluster))
+    }
+
+    /// Whether no peer has used the Secret's token, and it bypasses the gateway only because it is older.
+    fn predates_gateway(&self) -> bool {
+        let is_older = self.stored.meta.get(BEFORE_GATEWAY).is_some_and(|value| value == "true");
+
+        is_older && self.stored.state == "PENDING" && self.bypasses_gateway()
     }
 
     /// Whether the Secret has the acceptor's latest token, and the peer has not deleted the peering.
@@ -373,7 +391,10 @@ impl<'a> Side<'a> {
     /// Creates or updates the peering, with the resource and the token's ID in its meta.
     async fn post(&self, path: &str, token_id: &str, token: &str) -> Result<Value, Problem> {
         let owner = format!("{} {}", self.resource.kind.name(), self.resource.id());
-        let meta = json!({ OWNER: owner, TOKEN: token_id, VERSION: self.version.to_string() });
+        let mut meta = json!({ OWNER: owner, TOKEN: token_id, VERSION: self.version.to_string() });
+        if self.resource.kind == Kind::PeeringAcceptor && !self.servers_use_gateway() {
+            meta[BEFORE_GATEWAY] = "true".into();
+        }
         let body = json!({ "PeerName": self.resource.name, "Meta": meta, "PeeringToken": token });
 
         let user = self.pass.user_of_write(&[self.resource]).await;
@@ -397,6 +418,12 @@ impl<'a> Side<'a> {
 /// The value of [`TOKEN_DIGEST`].
 fn token_digest(token_id: Option<&str>, token: Option<&str>) -> String {
     digest(&json!([token_id, token]))
+}
+
+fn awaits_restart() -> Problem {
+    let message = "the token has addresses inside the cluster, and is replaced once the servers have restarted for \
+                   spec.gateways.mesh: wait for the ConsulDatacenter's condition RolloutComplete";
+    Problem::new(Reason::NoGateway, message)
 }
 
 fn server_error(error: ServerError) -> Problem {

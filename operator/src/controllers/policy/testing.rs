@@ -53,7 +53,7 @@ pub(crate) struct ServerState {
     /// The user that each write names; empty for none.
     pub users: Vec<String>,
     pub is_down: bool,
-    /// Replaces the generated ones.
+    /// Replaces the generated ones. No peer dials with it.
     pub peering_token: Option<String>,
     index: u64,
 }
@@ -274,7 +274,8 @@ impl ServerState {
         }
         let name = body["PeerName"].as_str().unwrap_or_default();
         self.writes.push(format!("POST {path}"));
-        self.store(format!("/v1/peering/{name}"), json!({ "Name": name, "Meta": body["Meta"], "State": "ACTIVE" }));
+        let state = if self.peering_token.is_some() { "PENDING" } else { "ACTIVE" };
+        self.store(format!("/v1/peering/{name}"), json!({ "Name": name, "Meta": body["Meta"], "State": state }));
         let token = self.peering_token.clone().unwrap_or_else(|| format!("token-{}", self.index));
         Ok(json!({ "PeeringToken": token }))
     }

@@ -91,42 +91,53 @@ async fn no_team_peers_and_nothing_foreign_is_overwritten() {
 }
 
 #[tokio::test]
-async fn acceptor_withholds_the_servers_own_addresses_until_they_have_restarted_for_the_gateway() {
-    let mut cluster = Cluster::new("{gateways: {mesh: {}}}");
-    cluster.apply(PeeringAcceptor, PEER, SPEC);
+async fn token_that_predates_the_mesh_gateway_is_reported_and_then_replaced_once() {
+    const SERVER: &str = "dc1-server-0.dc1-server.consul.svc:8503";
 
-    for (address, is_ready, observed_generation, is_delivered) in [
-        ("dc1-server-0.dc1-server.consul.svc:8503", "False", 2, false),
-        ("dc1-server-0.dc1-server.consul.svc.cluster.local:8503", "True", 1, false),
-        ("198.19.1.1:443", "False", 2, true),
-        // The `mesh` entry has turned peering through gateways off.
-        ("dc1-server-0.dc1-server.consul.svc:8503", "True", 2, true),
-    ] {
-        let mut datacenter = json!(*cluster.cached.datacenters[0]);
-        datacenter["metadata"]["generation"] = json!(2);
-        datacenter["status"]["observedGeneration"] = json!(observed_generation);
-        datacenter["status"]["conditions"] = json!([{
-            "type": "Ready", "status": is_ready, "reason": "", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z",
-        }]);
-        cluster.cached.datacenters[0] = serde_json::from_value(datacenter).map(std::sync::Arc::new).unwrap();
+    // The servers still name themselves afterwards if the `mesh` entry turns peering through gateways off.
+    for final_address in ["198.19.1.1:443", SERVER] {
+        let mut cluster = Cluster::new("{}");
+        cluster.apply(PeeringAcceptor, PEER, SPEC);
 
-        let token = lictor_peering::token::Token {
-            roots: vec!["PEM".into()],
-            server_addresses: vec![address.into()],
-            server_name: "server.dc1.peering.11111111-2222-3333-4444-555555555555.consul".into(),
-            peer_id: "11111111-2222-3333-4444-555555555555".into(),
-            establishment_secret: "11111111-2222-3333-4444-555555555555".into(),
-            ..Default::default()
-        };
-        cluster.servers.state().peering_token = Some(token.encode());
-        if cluster.api.object(SECRET).is_some() {
-            cluster.api.lose(SECRET);
+        for (gateways, rollout, observed_generation, address, tokens, synced) in [
+            (json!({}), "True", 2, SERVER, 1, STORED),
+            (json!({"mesh": {}}), "True", 1, SERVER, 0, "NoGateway"),
+            (json!({"mesh": {}}), "False", 2, SERVER, 0, "NoGateway"),
+            (json!({"mesh": {}}), "True", 2, final_address, 1, STORED),
+            (json!({"mesh": {}}), "False", 2, final_address, 0, STORED),
+        ] {
+            let mut datacenter = json!(*cluster.cached.datacenters[0]);
+            datacenter["metadata"]["generation"] = json!(2);
+            datacenter["spec"]["gateways"] = gateways;
+            datacenter["status"]["conditions"] = json!([{
+                "type": "RolloutComplete", "status": rollout, "observedGeneration": observed_generation,
+                "reason": "", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z",
+            }]);
+            cluster.cached.datacenters[0] = serde_json::from_value(datacenter).map(std::sync::Arc::new).unwrap();
+            cluster.servers.state().peering_token = Some(token_with(address));
+
+            let generated = sync(&cluster).await.len() + sync(&cluster).await.len();
+            assert_eq!(generated, tokens, "{rollout} at generation {observed_generation}, {address}");
+            cluster.assert_synced(PeeringAcceptor, PEER, synced);
         }
-        sync(&cluster).await;
 
-        assert_eq!(cluster.api.object(SECRET).is_some(), is_delivered, "{address} {is_ready}");
-        cluster.assert_synced(PeeringAcceptor, PEER, if is_delivered { STORED } else { "NoGateway" });
+        let secret = cluster.api.object(SECRET).unwrap();
+        assert_eq!(secret["data"]["data"], json!(ByteString(token_with(final_address).into())));
     }
+}
+
+fn token_with(address: &str) -> String {
+    const ID: &str = "11111111-2222-3333-4444-555555555555";
+
+    let token = lictor_peering::token::Token {
+        roots: vec!["PEM".into()],
+        server_addresses: vec![address.into()],
+        server_name: format!("server.dc1.peering.{ID}.consul"),
+        peer_id: ID.into(),
+        establishment_secret: ID.into(),
+        ..Default::default()
+    };
+    token.encode()
 }
 
 #[tokio::test]
