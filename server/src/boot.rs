@@ -287,8 +287,8 @@ impl Server {
         self.core.fatal.subscribe()
     }
 
-    /// Sends the sidecars away within `limit`. Then transfers leadership, closes the listeners and stops all tasks
-    /// within `limit`.
+    /// Sends the sidecars away within `limit`, or 5 s more in a large datacenter. Then transfers leadership, closes the
+    /// listeners and stops all tasks within `limit`.
     pub async fn stop(self, limit: Duration) {
         self.core.hand_over_sidecars(limit).await;
         // Transfer leadership first, so that in-flight requests complete on the new leader instead of failing.

@@ -220,7 +220,8 @@ impl Core {
         self.datacenter.consensus.status()
     }
 
-    /// Sends this server's sidecars to the others, and serves them for up to `limit` while they move.
+    /// Sends this server's sidecars to the others, and serves them while they move: for up to `limit`, plus any
+    /// extension of their heartbeats' interval.
     #[doc(hidden)]
     pub async fn hand_over_sidecars(&self, limit: Duration) {
         // A sidecar learns of the stop only at its next heartbeat.

@@ -204,6 +204,10 @@ pub struct Receipt {
     /// The number of members.
     #[n(3)]
     pub members: u32,
+    /// Whether servers may extend the interval of heartbeats. Only a leader that scales its timeouts allows that.
+    #[n(4)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    pub has_long_interval: bool,
 }
 
 /// The error for a command that the leader, or this agent, does not know.

@@ -125,8 +125,10 @@ fn long_interval_is_stable() {
     notice.has_long_interval = true;
     let mut report = lictor_rpc::extension::ServerReport::default();
     report.has_long_interval = true;
+    let mut receipt = lictor_rpc::extension::Receipt::default();
+    receipt.has_long_interval = true;
 
-    check("long-interval", (heartbeat, notice, report));
+    check("long-interval", (heartbeat, notice, report, receipt));
 }
 
 #[test]

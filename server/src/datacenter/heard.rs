@@ -17,8 +17,6 @@ use tokio::time::Instant;
 
 /// A stream is silent after this long: one interval, and a late heartbeat.
 pub(crate) const STREAM_SILENT_AFTER: Duration = Duration::from_secs(7);
-/// From this many members on, sidecars send their heartbeats at a longer interval.
-const LONG_INTERVAL_MEMBERS: u32 = 5_000;
 /// A report ends with the change that passes this size.
 const REPORT_BYTES: usize = 256 * 1024;
 /// How long after a receipt heartbeats are acknowledged without a leader. It covers an election.
@@ -43,6 +41,10 @@ struct Table {
     needs_keepalives: bool,
     /// The response to a keepalive, as of the last receipt.
     servers: Option<Arc<Report>>,
+    /// Whether the last receipt allows the long interval.
+    has_long_interval: bool,
+    /// When a receipt last withdrew that.
+    long_interval_ended_at: Option<Instant>,
 }
 
 struct Stream {
@@ -68,10 +70,11 @@ impl Table {
     }
 
     fn interval_extension(&self) -> Duration {
-        match self.servers.as_deref() {
-            Some(Report::Servers(_, Some(LONG_INTERVAL_MEMBERS..))) => INTERVAL_EXTENSION,
-            _ => Duration::ZERO,
-        }
+        // Sidecars still wait out the last long interval that they were granted.
+        let is_ending =
+            self.long_interval_ended_at.is_some_and(|at| at.elapsed() <= STREAM_SILENT_AFTER + INTERVAL_EXTENSION);
+
+        if self.has_long_interval || is_ending { INTERVAL_EXTENSION } else { Duration::ZERO }
     }
 }
 
@@ -107,7 +110,18 @@ impl HeardSidecars {
         }
     }
 
-    /// What this server adds to the interval of its sidecars' heartbeats, and to the timeouts that depend on it.
+    pub(super) fn set_long_interval(&self, is_allowed: bool) {
+        let mut table = self.0.lock();
+        if std::mem::replace(&mut table.has_long_interval, is_allowed) && !is_allowed {
+            table.long_interval_ended_at = Some(Instant::now());
+        }
+    }
+
+    pub(crate) fn grants_long_interval(&self) -> bool {
+        self.0.lock().has_long_interval
+    }
+
+    /// What this server adds to the timeouts that depend on the interval of heartbeats.
     pub(crate) fn interval_extension(&self) -> Duration {
         self.0.lock().interval_extension()
     }

@@ -14,6 +14,8 @@ use super::ServerDatacenter;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while the leader lacks a part of the list.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
+/// From this many members on, sidecars send their heartbeats at a longer interval.
+const LONG_INTERVAL_MEMBERS: u32 = 5_000;
 
 /// Sends reports until cancelled.
 pub(super) async fn run(datacenter: Arc<ServerDatacenter>) {
@@ -74,11 +76,13 @@ impl ServerDatacenter {
         receipt.is_any_busy = self.members.is_any_server_busy();
         receipt.has_list = has_list;
         receipt.members = self.members.count() as u32;
+        receipt.has_long_interval = receipt.members >= LONG_INTERVAL_MEMBERS;
         Ok(ExtendedOutcome::Receipt(receipt))
     }
 
     fn take_receipt(&self, receipt: Receipt) {
         self.heard.set_servers(self.cluster.servers(), receipt.members);
+        self.heard.set_long_interval(receipt.has_long_interval);
         self.sidecars.set_interval_extension(self.heard.interval_extension());
         if receipt.is_any_busy {
             self.sidecars.defer_levelling();

@@ -167,7 +167,7 @@ impl HeartbeatStream {
         let result = if is_reported && self.is_passing && self.is_pod {
             datacenter.sidecars.record(&self.node);
             // Only here do the reports stand in for the heartbeats, whose interval the leader otherwise relies on.
-            notice.has_long_interval = self.takes_long_interval && !datacenter.heard.interval_extension().is_zero();
+            notice.has_long_interval = self.takes_long_interval && datacenter.heard.grants_long_interval();
             datacenter.heard.acknowledgement(datacenter.cluster.was_led_at_last_poll()).ok_or_else(ApiError::no_leader)
         } else {
             let (result, via) = relay::observe(self.forward_keepalive()).await;
