@@ -68,6 +68,27 @@ async fn gateway_applies_the_router_and_neither_caller_nor_router_can_forge_the_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_certificate_header_names_local_and_peered_callers() {
+    let [east, west] = peered("http").await;
+    east.intend(json!([allow("web", ""), allow("web", "west")])).await;
+
+    for is_short in [false, true] {
+        let config = json!({"short_client_cert_header": is_short});
+        east.write(json!({"Kind": "proxy-defaults", "Name": "global", "Config": config})).await;
+
+        for (caller, upstream) in [(&east, LOCAL), (&west, REMOTE)] {
+            lictor_tests::eventually("the header's form", START_LIMIT, async || {
+                let seen = caller.calls(upstream, "/", "east 200").await;
+                let has_identity = ["By=spiffe://", ";Hash=", "/svc/web"].iter().all(|field| seen.contains(field));
+                let has_form = [";Cert=", ";Chain="].iter().all(|field| seen.contains(field) != is_short);
+                if has_identity && has_form { Ok(()) } else { Err(seen) }
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_fail_over_to_each_other_and_back_without_a_loop() {
     for (protocol, failed) in [("tcp", CLOSED), ("http", " 503")] {
         let [east, west] = peered(protocol).await;
