@@ -19,7 +19,8 @@ const BACKUP_INTRODUCTION: &str = "\
 # Backup resources
 
 API version `lictor.dev/v1alpha1`, in the namespace of their ConsulDatacenter.
-[Back up](../how-to/kubernetes/backup.md) and [Restore](../how-to/kubernetes/restore.md) have examples and explain the reasons.
+[Back up](../how-to/kubernetes/backup.md) and [Restore](../how-to/kubernetes/restore.md) have examples, and
+[Backups](backups.md) has the rules.
 ";
 
 /// Its items are Kubernetes' standard `Condition`, whose fields the page omits.
