@@ -25,7 +25,6 @@ mod claims;
 mod cluster;
 mod compat;
 pub mod core;
-mod csr_rate_limit;
 pub mod datacenter;
 mod events;
 mod features;
@@ -54,6 +53,7 @@ mod rejoin;
 mod replication;
 pub mod rpc;
 mod shared;
+mod signer;
 pub mod state_hash;
 #[cfg(test)]
 mod testing;

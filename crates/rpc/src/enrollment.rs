@@ -99,8 +99,8 @@ impl AttemptError {
         }
     }
 
-    /// The pause after this error, which follows `failures` others at `servers` servers.
-    fn pause(&self, failures: u32, servers: u32, rng: &dyn Rng) -> Duration {
+    /// The backoff after this error, which follows `failures` others at `servers` servers.
+    fn backoff(&self, failures: u32, servers: u32, rng: &dyn Rng) -> Duration {
         match self {
             // A server closes the connection when its queue of logins is full or slow.
             Self::Login(LoginError::Connection { source, .. }) if source.kind() == io::ErrorKind::UnexpectedEof => {
@@ -178,8 +178,9 @@ impl Session {
 
     async fn try_until_granted(&self) -> LoggedIn {
         let mut failures = 0;
+
         loop {
-            if let Ok(logged_in) = self.try_next(&mut failures).await {
+            if let Ok(logged_in) = self.try_next_server(&mut failures).await {
                 return logged_in;
             }
         }
@@ -188,13 +189,18 @@ impl Session {
     /// Logs in, or falls back to the persisted certificate if the credential is no longer usable.
     pub async fn login_or_resume(&self) -> KeyedChain {
         let mut failures = 0;
+
         loop {
-            let is_refused = match self.try_next(&mut failures).await {
+            let error = match self.try_next_server(&mut failures).await {
                 Ok(logged_in) => return logged_in.granted.chain,
-                Err(error) => error.is_some_and(|error| error.is_final()),
+                Err(error) => error,
             };
-            if is_refused && let Some(chain) = self.persisted_certificate() {
-                tracing::info!(node = %self.node, not_after = %shown(&chain),
+
+            // A single-use credential is spent after the first start.
+            if error.is_final()
+                && let Some(chain) = self.persisted_certificate()
+            {
+                tracing::info!(node = %self.node, not_after = %expiry(&chain),
                     "login credential is unusable; using the persisted certificate");
                 self.material.set_own(chain.clone());
                 return chain;
@@ -202,50 +208,60 @@ impl Session {
         }
     }
 
-    /// Tries the next server in round-robin order, and backs off on failure. The error is `None` if no server is known.
-    async fn try_next(&self, failures: &mut u32) -> Result<LoggedIn, Option<AttemptError>> {
-        let servers = (self.servers)();
-        let Some(server) = servers.get(*failures as usize % servers.len().max(1)) else {
+    /// Tries the next server in round-robin order, and backs off on failure.
+    async fn try_next_server(&self, failures: &mut u32) -> Result<LoggedIn, AttemptError> {
+        let servers = loop {
+            let servers = (self.servers)();
+            if !servers.is_empty() {
+                break servers;
+            }
             tokio::time::sleep(NO_SERVER_INTERVAL).await;
-            return Err(None);
         };
-        match self.attempt(server, None).await {
-            Ok(logged_in) => {
-                let granted = &logged_in.granted;
+        let server = &servers[*failures as usize % servers.len()];
+
+        let result = self.attempt(server, None).await;
+        match &result {
+            Ok(LoggedIn { granted, .. }) => {
                 tracing::info!(node = %self.node, server, datacenter = granted.grant.datacenter,
-                    not_after = %shown(&granted.chain), "logged in");
-                Ok(logged_in)
+                    not_after = %expiry(&granted.chain), "logged in");
             }
             Err(error) => {
                 tracing::warn!(node = %self.node, server, %error, attempt = *failures + 1, "login failed; retrying");
-                tokio::time::sleep(error.pause(*failures, servers.len() as u32, &*self.rng)).await;
+                tokio::time::sleep(error.backoff(*failures, servers.len() as u32, &*self.rng)).await;
                 *failures = failures.saturating_add(1);
-                Err(Some(error))
             }
         }
+
+        result
     }
 
     /// Returns the persisted certificate if it belongs to this node and is still valid.
     fn persisted_certificate(&self) -> Option<KeyedChain> {
         let path = self.kept.as_deref()?;
-        let chain = read_keyed_chain(path, path, self.clock.now());
-        let chain = chain.inspect_err(|error| tracing::debug!(%error, "no usable persisted certificate")).ok()?;
+        let chain = match read_keyed_chain(path, path, self.clock.now()) {
+            Ok(chain) => chain,
+            Err(error) => {
+                tracing::debug!(%error, "no usable persisted certificate");
+                return None;
+            }
+        };
+
         match peer_spiffe_id(chain.certificates()) {
             Ok(SpiffeId::Client { node, .. }) if node.as_str() == self.node.as_str() => Some(chain),
             _ => None,
         }
     }
 
-    /// Renews the certificate until dropped. After a new login, passes the new token to `relogged`.
+    /// Renews the certificate until dropped. After a new login, passes the new token to `on_new_token`.
     pub async fn keep(
         self,
         mut chain: KeyedChain,
         datacenter: SharedDatacenter,
         credential: impl Fn() -> Credential + Send + Sync,
-        relogged: impl Fn(Credential) + Send + Sync,
+        on_new_token: impl Fn(Credential) + Send + Sync,
     ) {
         loop {
-            chain = self.next_certificate(&chain, &datacenter, None, &credential, &relogged).await;
+            chain = self.next_certificate(&chain, &datacenter, None, &credential, &on_new_token).await;
         }
     }
 
@@ -256,41 +272,56 @@ impl Session {
         datacenter: &SharedDatacenter,
         forwarder: Option<&Forwarder>,
         credential: &(impl Fn() -> Credential + Sync),
-        relogged: &(impl Fn(Credential) + Sync),
+        on_new_token: &(impl Fn(Credential) + Sync),
     ) -> KeyedChain {
         let chain = if self.until_renewal(present, datacenter, forwarder, credential).await == Due::Renewal {
-            self.renew(present, datacenter, credential, relogged).await
+            self.renew(present, datacenter, credential, on_new_token).await
         } else {
             tracing::warn!(node = %self.node, "login token no longer exists on the servers; logging in again");
-            self.login_again(relogged).await
+            self.login_again(on_new_token).await
         };
-        tracing::info!(node = %self.node, not_after = %shown(&chain), "renewed the agent's certificate");
+        tracing::info!(node = %self.node, not_after = %expiry(&chain), "renewed the agent's certificate");
         chain
     }
 
     /// Logs in at `server`, unless it has replaced `origin` with an empty state.
     async fn attempt(&self, server: &str, origin: Option<&Origin<'_>>) -> Result<LoggedIn, AttemptError> {
         let proof = read_login_credential(&self.proof)?;
-        let (mut key_pem, mut cluster_id, mut is_empty) = (None, None, false);
+
+        // The server speaks first, because the signing request needs its trust domain.
+        let mut key_pem = None;
+        let mut cluster_id = None;
+        let mut is_empty_cluster = false;
         let build_request = |hello: &LoginHello| {
-            is_empty = origin.is_some_and(|origin| origin.is_replaced_by_empty_cluster(hello));
-            if is_empty {
+            is_empty_cluster = origin.is_some_and(|origin| origin.is_replaced_by_empty_cluster(hello));
+            if is_empty_cluster {
                 return Err(AttemptError::EmptyCluster.to_string());
             }
             cluster_id.clone_from(&hello.cluster_id);
+
             let id = self.agent_id(&hello.trust_domain, &hello.datacenter)?;
             let request = SigningRequest::create(&id).map_err(|error| error.to_string())?;
             key_pem = Some(request.key_pem);
-            let (node, services) = (self.node.clone(), self.services.clone());
-            let node_id = Some(self.node_id.clone());
-            Ok(Login { proof, node, services, csr: request.csr_pem.into_bytes(), node_id })
+
+            Ok(Login {
+                proof,
+                node: self.node.clone(),
+                services: self.services.clone(),
+                csr: request.csr_pem.into_bytes(),
+                node_id: Some(self.node_id.clone()),
+            })
         };
-        let grant = login::login_and_retain(&*self.transport, server, build_request).await;
-        let (grant, connection) =
-            grant.map_err(|error| if is_empty { AttemptError::EmptyCluster } else { error.into() })?;
+
+        let (grant, connection) = match login::login_and_retain(&*self.transport, server, build_request).await {
+            Ok(granted) => granted,
+            Err(_) if is_empty_cluster => return Err(AttemptError::EmptyCluster),
+            Err(error) => return Err(error.into()),
+        };
+
         let key_pem =
             key_pem.ok_or_else(|| LoginError::Request("the server granted a login that was not requested".into()))?;
-        let chain = self.take(&grant.chain_pem, &key_pem).await?;
+        let chain = self.install(&grant.chain_pem, &key_pem).await?;
+
         let granted = Granted { trust_domain: grant.trust_domain.parse()?, grant, chain };
         Ok(LoggedIn { granted, cluster_id, connection })
     }
@@ -301,10 +332,11 @@ impl Session {
     }
 
     /// Installs a certificate and persists it for the next start.
-    async fn take(&self, chain_pem: &str, key_pem: &str) -> Result<KeyedChain, MaterialError> {
+    async fn install(&self, chain_pem: &str, key_pem: &str) -> Result<KeyedChain, MaterialError> {
         let chain = KeyedChain::from_pem(chain_pem, key_pem)?;
         chain.check_validity(self.clock.now())?;
         self.material.set_own(chain.clone());
+
         if let Some(path) = self.kept.clone() {
             let text = Zeroizing::new(format!("{chain_pem}\n{key_pem}"));
             let written = tokio::task::spawn_blocking(move || write_whole(&RealFs, &path, text.as_bytes())).await;
@@ -312,6 +344,7 @@ impl Session {
                 tracing::warn!(%error, "failed to persist the agent certificate; a restart may need a new login token");
             }
         }
+
         Ok(chain)
     }
 
@@ -323,12 +356,15 @@ impl Session {
         credential: &(impl Fn() -> Credential + Sync),
     ) -> Due {
         let moment = renewal_moment(chain.not_before(), chain.not_after(), self.clock.now(), self.rng.next_u64());
+
         loop {
             let left = moment.duration_since(self.clock.now()).unwrap_or_default();
             if left.is_zero() {
                 return Due::Renewal;
             }
             tokio::time::sleep(left.min(CLOCK_STEP)).await;
+
+            // A forwarder with an update stream learns of a deleted token without polling.
             let polls = self.watches_token && !forwarder.is_some_and(Forwarder::notices_lost_token);
             if polls && is_lost(datacenter, &credential()).await {
                 return Due::Login;
@@ -337,9 +373,9 @@ impl Session {
     }
 
     /// Logs in again and replaces the old token.
-    async fn login_again(&self, relogged: &(impl Fn(Credential) + Sync)) -> KeyedChain {
+    async fn login_again(&self, on_new_token: &(impl Fn(Credential) + Sync)) -> KeyedChain {
         let granted = self.login().await;
-        relogged(granted.grant.token);
+        on_new_token(granted.grant.token);
         granted.chain
     }
 
@@ -349,19 +385,19 @@ impl Session {
         present: &KeyedChain,
         datacenter: &SharedDatacenter,
         credential: &(impl Fn() -> Credential + Sync),
-        relogged: &(impl Fn(Credential) + Sync),
+        on_new_token: &(impl Fn(Credential) + Sync),
     ) -> KeyedChain {
         let mut failures = 0;
         loop {
             if present.not_after() <= self.clock.now() {
                 tracing::warn!(node = %self.node, "the agent's certificate has expired; logging in again");
-                return self.login_again(relogged).await;
+                return self.login_again(on_new_token).await;
             }
             match self.sign(present, datacenter, &credential()).await {
                 Ok(chain) => return chain,
                 Err(reason) if self.watches_token && is_not_found(&reason) => {
                     tracing::warn!(node = %self.node, "login no longer exists on the servers; logging in again");
-                    return self.login_again(relogged).await;
+                    return self.login_again(on_new_token).await;
                 }
                 Err(reason) => {
                     tracing::warn!(node = %self.node, reason, attempt = failures + 1,
@@ -382,12 +418,14 @@ impl Session {
         let id = peer_spiffe_id(present.certificates()).map_err(|error| error.to_string())?;
         let request = SigningRequest::create(&id).map_err(|error| error.to_string())?;
         let operation = Operation::SignAgent(request.csr_pem.into_bytes());
+
         let response = tokio::time::timeout(SIGN_LIMIT, in_background(datacenter.operate(credential, operation)))
             .await
             .map_err(|_| format!("certificate signing timed out after {SIGN_LIMIT:?}"))?;
+
         match response {
             Ok(Report::Leaf(signed)) => {
-                self.take(&signed.chain_pem, &request.key_pem).await.map_err(|error| error.to_string())
+                self.install(&signed.chain_pem, &request.key_pem).await.map_err(|error| error.to_string())
             }
             Ok(_) => Err("unexpected response to the certificate signing request".into()),
             Err(rejection) => Err(rejection.to_string()),
@@ -418,7 +456,7 @@ pub(crate) fn is_not_found(text: &str) -> bool {
     text.ends_with(&ApiError::acl_not_found().text)
 }
 
-fn shown(chain: &KeyedChain) -> String {
+fn expiry(chain: &KeyedChain) -> String {
     Timestamp::from(chain.not_after()).to_rfc3339()
 }
 
@@ -427,17 +465,20 @@ fn read_login_credential(proof: &Proof) -> Result<String, AttemptError> {
         Proof::Secret(secret) => return Ok(secret.clone()),
         Proof::File(path) => path,
     };
-    let wrong = |source: io::Error| AttemptError::Proof { path: path.display().to_string(), source };
-    let length = std::fs::metadata(path).map_err(wrong)?.len();
+    let unreadable = |source: io::Error| AttemptError::Proof { path: path.display().to_string(), source };
+
+    let length = std::fs::metadata(path).map_err(unreadable)?.len();
     if length > CREDENTIAL_BYTES_MAX {
-        return Err(wrong(io::Error::other(format!(
+        return Err(unreadable(io::Error::other(format!(
             "file size of {length} bytes exceeds the limit of {CREDENTIAL_BYTES_MAX}"
         ))));
     }
-    let proof = lictor_runtime::text::read(path).map_err(wrong)?.trim().to_owned();
+
+    let proof = lictor_runtime::text::read(path).map_err(unreadable)?.trim().to_owned();
     if proof.is_empty() {
-        return Err(wrong(io::Error::other("the file is empty")));
+        return Err(unreadable(io::Error::other("the file is empty")));
     }
+
     Ok(proof)
 }
 
@@ -453,7 +494,7 @@ mod tests {
             let error = AttemptError::Login(LoginError::Connection { address: "a:8300".into(), source: kind.into() });
             let (rng, mut elapsed) = (SeededRng::new(1), Duration::ZERO);
             let attempts = (0..).take_while(|failures| {
-                elapsed += error.pause(*failures, 3, &rng);
+                elapsed += error.backoff(*failures, 3, &rng);
                 elapsed < Duration::from_secs(10)
             });
             attempts.count()

@@ -217,7 +217,7 @@ async fn run_pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Ac
         tracing::debug!(reason, "skipped the remaining steps");
     }
 
-    // Applying the objects includes this.
+    // The applied configuration already forbids a second bootstrap. Without an apply, that takes a write of its own.
     if !outcome.is_applied && !datacenter.spec.paused && !pass.state.may_bootstrap() {
         apply::forbid_bootstrap(&pass).await?;
     }

@@ -17,7 +17,6 @@ use crate::archive::Archives;
 use crate::archive::restore::Job;
 use crate::audit_log::AuditLog;
 use crate::cluster::Cluster;
-use crate::csr_rate_limit::Signer;
 use crate::datacenter::ServerDatacenter;
 use crate::datacenter::wan_relay::WanRelay;
 use crate::datacenter::writer::RaftWriter;
@@ -38,6 +37,7 @@ use crate::raft::DataDirectory;
 use crate::raft_operations::RaftOperations;
 use crate::replication::Replication;
 use crate::shared::Shared;
+use crate::signer::Signer;
 use crate::state_hash::StateHasher;
 use crate::traffic::Traffic;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use lictor_runtime::{Bug, Rng};
 use lictor_state::published::Published;
-use lictor_state::{Changes, ExtendedEnvelope, Store};
+use lictor_state::{Applied, Changes, ExtendedEnvelope, Stamp, Store};
 use lictor_types::{Command, Envelope, KvVerb, Outcome, Timestamp, encoding};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -76,41 +76,49 @@ impl Fsm {
             for (position, entry) in entries.iter_mut().enumerate() {
                 // The author, for the history of changes.
                 let stamp = encoding::decode_extra(encoded[position]);
-                let envelope = match entry {
-                    Entry::Released(envelope) => envelope,
-                    Entry::Extended(envelope) => {
-                        let applied = store.apply_extended_stamped(envelope, stamp);
-                        changes.merge(applied.changes);
-                        outcomes.push(encoding::encode(&applied.outcome));
-                        continue;
+                let applied = match entry {
+                    Entry::Released(envelope) => {
+                        self.apply_released(store, envelope, stamp, round, position > 0 && position == last)
                     }
+                    Entry::Extended(envelope) => store.apply_extended_stamped(envelope, stamp),
                 };
 
-                // Only tests inject faults. Without them, these lines do nothing.
-                self.faults.spoil(envelope, round);
-                let is_undone = position > 0 && position == last && Bug::BatchPartlyApplied.is_injected();
-                let undone_to = is_undone.then(|| store.clone());
-
-                let index_before = store.index();
-                let applied = store.apply_stamped(envelope, stamp);
-                if matches!(envelope.command, Command::StateCompare) && store.index() != index_before {
-                    self.hasher.look(store);
-                }
                 changes.merge(applied.changes);
                 outcomes.push(encoding::encode::<Outcome>(&applied.outcome));
-
-                // Injected faults again.
-                if let Some(half) = self.faults.half(envelope, &applied.outcome) {
-                    changes.merge(store.apply(&half).changes);
-                }
-                if let Some(earlier) = undone_to {
-                    *store = earlier;
-                }
             }
 
             self.time.observe(store.leader_time());
             (outcomes, self.faults.changes(changes))
         })
+    }
+
+    /// Applies one command of the released protocol. Only tests inject faults, and without them `round` and
+    /// `is_last_of_several` have no effect.
+    fn apply_released(
+        &self,
+        store: &mut Store,
+        envelope: &mut Envelope,
+        stamp: Option<Stamp<'_>>,
+        round: usize,
+        is_last_of_several: bool,
+    ) -> Applied {
+        self.faults.spoil(envelope, round);
+        let undone_to = (is_last_of_several && Bug::BatchPartlyApplied.is_injected()).then(|| store.clone());
+
+        let index_before = store.index();
+        let mut applied = store.apply_stamped(envelope, stamp);
+        // A repeated request takes no index, and starts no second comparison.
+        if matches!(envelope.command, Command::StateCompare) && store.index() != index_before {
+            self.hasher.look(store);
+        }
+
+        if let Some(half) = self.faults.half(envelope, &applied.outcome) {
+            applied.changes.merge(store.apply(&half).changes);
+        }
+        if let Some(earlier) = undone_to {
+            *store = earlier;
+        }
+        applied
     }
 }
 

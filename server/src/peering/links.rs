@@ -45,7 +45,7 @@ pub(super) struct Link {
     tasks: Tasks,
 }
 
-/// Forgets the links when the leadership is lost.
+/// Forgets the links when the leadership is lost. They refer to the datacenter, which could otherwise never be dropped.
 struct Leading<'a>(&'a Peerings);
 
 impl Drop for Leading<'_> {

@@ -104,7 +104,12 @@ impl OutboundConnection {
 
         // Each step is boxed, so that a connection holds only the memory of the one that it is in.
         async move {
-            let (is_http_service, needs_http) = outbound.protocol();
+            let plan = outbound.upstream.plan();
+            let is_http_service = outbound.port.is_none() && plan.protocol.is_http();
+            let needs_http = plan.needs_http;
+            // The connection may outlive many plans.
+            drop(plan);
+
             match Box::pin(outbound.detect(&mut caller, is_http_service, needs_http)).await {
                 Detected::Http => Box::pin(outbound.serve_http(Arc::clone(&outbound) as _, caller)).await,
                 Detected::Bytes(Some(instance)) => {
@@ -117,13 +122,6 @@ impl OutboundConnection {
                 Detected::Bytes(None) => {}
             }
         }
-    }
-
-    /// Whether the dialled port has an HTTP protocol, and whether the plan allows nothing else.
-    fn protocol(&self) -> (bool, bool) {
-        let plan = self.upstream.plan();
-
-        (self.port.is_none() && plan.protocol.is_http(), plan.needs_http)
     }
 
     /// Decides between HTTP and bytes, and connects to an instance for bytes.

@@ -19,7 +19,7 @@ use lictor_types::rpc::{LoginHello, Operation};
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
 
-use super::{Granted, LoggedIn, RETRY, SIGN_LIMIT, Session, is_not_found, shown};
+use super::{Granted, LoggedIn, RETRY, SIGN_LIMIT, Session, expiry, is_not_found};
 use crate::datacenter::{Datacenter, SharedDatacenter};
 use crate::forward::{Forwarder, Rejection, retry_spread};
 use crate::login;
@@ -125,7 +125,7 @@ impl Session {
         // Servers that reject only the token have accepted the certificate, so they are the client's own.
         match self.attempt(server, (rejection == Rejection::Certificate).then_some(origin)).await {
             Ok(LoggedIn { granted, cluster_id, .. }) => {
-                tracing::info!(node = %self.node, server, ?rejection, not_after = %shown(&granted.chain),
+                tracing::info!(node = %self.node, server, ?rejection, not_after = %expiry(&granted.chain),
                     "logged in again after a rejection");
                 Some((granted, cluster_id))
             }

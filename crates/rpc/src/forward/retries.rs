@@ -60,6 +60,7 @@ struct Attempt {
 }
 
 /// What follows from an attempt's result.
+#[expect(clippy::large_enum_variant, reason = "it is matched at once, and a box would cost every call an allocation")]
 enum Verdict {
     Done(Result<Response, ApiError>),
     /// Another attempt follows at once, and this one counts as no failure.
@@ -267,11 +268,12 @@ impl Forwarder {
             let (attempt, request) = retries.choose(request).await?;
             let result = retries.send(&attempt, request).await;
 
-            match retries.classify(&attempt, result) {
+            let (error, source) = match retries.classify(&attempt, result) {
                 Verdict::Done(result) => return result,
-                Verdict::Redirected => {}
-                Verdict::Failed(error, source) => retries.prepare_retry(&attempt, error, source).await?,
-            }
+                Verdict::Redirected => continue,
+                Verdict::Failed(error, source) => (error, source),
+            };
+            retries.prepare_retry(&attempt, error, source).await?;
         }
     }
 

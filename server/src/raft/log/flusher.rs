@@ -282,6 +282,7 @@ impl Flusher {
             }
         }
 
+        // A sector that a crash left unwritten reads as zeros. Recovery needs to know how many the batch really has.
         let zeros = zero_sectors(&buffer, current.offset as usize);
         if zeros > 0 {
             let mut head = Vec::with_capacity(BATCH);
@@ -289,6 +290,7 @@ impl Flusher {
             buffer[..BATCH].copy_from_slice(&head);
         }
 
+        // The next batch starts on a new page, so that its write cannot tear one that is already durable.
         if needs_sync {
             let end = page_up(current.offset + buffer.len() as u64);
             buffer.resize((end - current.offset) as usize, 0);

@@ -4,9 +4,9 @@
 //! request ─> the namespace's rate ─> CSRMaxPerSecond, if set (services only) ─> the signing queue
 //! ```
 
+mod ca_cache;
 mod ingress_hosts;
 mod queue;
-mod signer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -30,8 +30,8 @@ use crate::operations::{request_text, stored_ca};
 use crate::options::ServerOptions;
 use crate::permissions::Permissions;
 use crate::shared::Shared;
+use ca_cache::SignerCache;
 use queue::SigningQueue;
-use signer::SignerCache;
 
 /// Whom a certificate names.
 enum Subject {
