@@ -132,14 +132,14 @@ impl HeartbeatStream {
 
         self.handler.datacenter.heard.remove(&self.node, &self.keepalive, Change::Stopped);
 
-        let (sender, has_left) = oneshot::channel();
-        let leave = leaves::pass_on(self.handler.clone(), self.node.clone(), encoding::decode(&self.keepalive).ok()?);
+        let (accepted, has_left) = oneshot::channel();
+        let keepalive = encoding::decode(&self.keepalive).ok()?;
+        let leave = leaves::pass_on(self.handler.clone(), self.node.clone(), keepalive, accepted);
+
         let node = self.node.clone();
         self.handler.tasks.spawn(async move {
-            match leave.await {
-                // The sidecar may have exited.
-                Ok(()) => drop(sender.send(())),
-                Err(error) => tracing::warn!(%node, %error, "a pod's leave was not carried out"),
+            if let Err(error) = leave.await {
+                tracing::warn!(%node, %error, "a pod's leave was not carried out");
             }
         });
         Some(has_left)

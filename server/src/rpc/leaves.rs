@@ -8,17 +8,29 @@ use lictor_rpc::forward::keepalive_batch::Keepalive;
 use lictor_runtime::PeerIdentity;
 use lictor_types::rpc::{Operation, Request, RequestBody, Response};
 use lictor_types::{ApiError, NodeName};
-use tokio::time::{Instant, sleep};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::RpcHandler;
 use crate::leader::{RETRY_INTERVAL, catalog};
 
 /// How long a leave is retried. It covers an election among slow servers.
 const LEAVE_LIMIT: Duration = Duration::from_secs(30);
+/// How long a leader has to write an accepted leave, before the leave is repeated.
+const WRITE_LIMIT: Duration = Duration::from_secs(3);
+/// Far below the time that a container needs to restart and register its node again.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// `node` is that of the sidecar's certificate.
-pub(super) async fn pass_on(handler: RpcHandler, node: NodeName, keepalive: Keepalive) -> Result<(), ApiError> {
+/// Repeats the leave until the catalog has dropped the node, and signals `accepted` when a leader first takes it. `node`
+/// is that of the sidecar's certificate.
+pub(super) async fn pass_on(
+    handler: RpcHandler,
+    node: NodeName,
+    keepalive: Keepalive,
+    accepted: oneshot::Sender<()>,
+) -> Result<(), ApiError> {
     let deadline = Instant::now() + LEAVE_LIMIT;
+    let mut accepted = Some(accepted);
 
     loop {
         // A restarted container has the name and the ID of the one that has left.
@@ -27,10 +39,43 @@ pub(super) async fn pass_on(handler: RpcHandler, node: NodeName, keepalive: Keep
         }
 
         match attempt(&handler, &node, &keepalive).await {
-            Err(error) if error.may_retry() && Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
-            result => return result,
+            Ok(()) => {}
+            Err(error) if error.may_retry() && Instant::now() < deadline => {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            Err(error) => return Err(error),
+        }
+
+        if let Some(accepted) = accepted.take() {
+            // The sidecar may have exited.
+            let _ = accepted.send(());
+        }
+
+        // The leader holds a leave only in memory until it has written it, and may lose its leadership before that.
+        // A relaying server cannot observe the write.
+        if handler.datacenter.wan_relay.is_active() || is_removed_soon(&handler, &node, &keepalive.1.id).await {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(ApiError::failed("the leader has accepted it, but the node is still in the catalog"));
         }
     }
+}
+
+/// Whether the catalog drops the node with this ID within [`WRITE_LIMIT`].
+async fn is_removed_soon(handler: &RpcHandler, node: &NodeName, id: &str) -> bool {
+    let removal = async {
+        loop {
+            let listed = handler.datacenter.published.look(|store| catalog::member(store, node));
+            if listed.is_none_or(|listed| !listed.id.eq_ignore_ascii_case(id)) {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+
+    timeout(WRITE_LIMIT, removal).await.is_ok()
 }
 
 async fn attempt(handler: &RpcHandler, node: &NodeName, (credential, member): &Keepalive) -> Result<(), ApiError> {

@@ -5,6 +5,7 @@
 //! byte of the reply arrives, and the client has to retry.
 
 mod heartbeat_interval;
+mod leaves;
 mod network;
 mod spreading;
 
