@@ -248,7 +248,7 @@ impl Core {
     pub async fn leave(&self, limit: Duration) -> bool {
         let consensus = &self.datacenter.consensus;
         if !self.datacenter.cluster.is_member()
-            || consensus.membership().voters.iter().all(|it| it.id == consensus.id())
+            || consensus.membership().voters.iter().all(|voter| voter.id == consensus.id())
         {
             return false;
         }

@@ -139,7 +139,9 @@ pub(crate) fn show_gauges(datacenter: &Arc<ServerDatacenter>) {
         }
     });
     let weak = Arc::downgrade(datacenter);
-    let of_peers = move || weak.upgrade().map(|it| crate::peering::metrics::gauges(&it.peerings)).unwrap_or_default();
+    let of_peers = move || {
+        weak.upgrade().map(|datacenter| crate::peering::metrics::gauges(&datacenter.peerings)).unwrap_or_default()
+    };
     datacenter.server_metrics.metrics.collect_labeled(of_peers);
 }
 

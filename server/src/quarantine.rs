@@ -84,7 +84,7 @@ pub(crate) fn last_others(data: &Path) -> Vec<String> {
 pub(crate) async fn note_others(datacenter: Arc<ServerDatacenter>, own: NodeName, data: PathBuf) {
     let (mut noted, mut has_complained) = (last_others(&data), false);
     loop {
-        let others = datacenter.cluster.servers().into_iter().filter(|it| it.name != own);
+        let others = datacenter.cluster.servers().into_iter().filter(|server| server.name != own);
         let others: Vec<String> = others.map(|it| it.address).collect();
         // A server that has not joined yet knows no peers and still needs the saved addresses.
         if others != noted && datacenter.cluster.is_member() {

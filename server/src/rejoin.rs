@@ -53,7 +53,7 @@ pub(crate) async fn watch(
             continue;
         }
         let mut addresses: BTreeSet<String> = join.iter().cloned().collect();
-        addresses.extend(datacenter.cluster.servers().into_iter().map(|it| it.address));
+        addresses.extend(datacenter.cluster.servers().into_iter().map(|server| server.address));
         addresses.extend(datacenter.members.servers().iter().filter_map(server_address));
         addresses.remove(&own.address);
         let statuses = join_all(addresses.iter().map(|address| fetch_peer_status(&datacenter, address, &own.id))).await;

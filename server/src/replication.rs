@@ -456,7 +456,7 @@ impl ServerDatacenter {
         // Delete first, to free names for the new rows.
         for commands in [removals.collect(), renamed, sets] {
             let mut written = stream::iter(commands)
-                .map(|it| self.writer.write_as(LeaderTask::Replicate, it))
+                .map(|command| self.writer.write_as(LeaderTask::Replicate, command))
                 .buffer_unordered(WRITES_AT_ONCE);
             while let Some(outcome) = written.next().await {
                 if let Effect::Refused(error) = outcome?.effect {

@@ -72,7 +72,7 @@ async fn review(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
         tracing::info!(name = member.server.name, address = member.server.address, "updating a server's Raft address");
         return datacenter.consensus.relocate(member).await.map_err(raft_address::refuse);
     }
-    if let Some(twin) = twin(&members, |it| datacenter.raft_operations.responds(it)) {
+    if let Some(twin) = twin(&members, |server| datacenter.raft_operations.responds(server)) {
         let name = &twin.server.name;
         tracing::warn!(name, id = %twin.id, "removing a server from Raft: a voter with the same name is alive");
         return datacenter.consensus.remove(twin.id).await.map_err(raft_address::refuse);

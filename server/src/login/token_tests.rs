@@ -56,7 +56,10 @@ impl Fixture {
     /// The error of a write, or an empty string.
     async fn write(&self, command: Command) -> String {
         let datacenter = &self.server.datacenter;
-        match datacenter.write_here(&self.token, datacenter.writer.new_request_id(), command).await.map(|it| it.effect)
+        match datacenter
+            .write_here(&self.token, datacenter.writer.new_request_id(), command)
+            .await
+            .map(|outcome| outcome.effect)
         {
             Err(error) | Ok(Effect::Refused(error)) => error.text,
             Ok(Effect::Transaction(outcome)) => outcome.errors.into_iter().map(|error| error.what).collect(),

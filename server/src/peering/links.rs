@@ -211,7 +211,7 @@ impl Link {
                     return call;
                 }
                 let was_connected =
-                    peerings.by_name(&self.peering.name).is_some_and(|it| it.state != PeeringState::Pending);
+                    peerings.by_name(&self.peering.name).is_some_and(|peering| peering.state != PeeringState::Pending);
                 if is_late && was_connected {
                     self.fail(&Status::unavailable("the peer has not dialled; see the peering's error there"));
                 }

@@ -114,7 +114,7 @@ mod tests {
 
     async fn set(server: &Core, settings: CaSettings) -> Result<Effect, ApiError> {
         let command = Command::AuthorityConfigure(settings);
-        server.datacenter.write(&Credential::anonymous(), command).await.map(|it| it.effect)
+        server.datacenter.write(&Credential::anonymous(), command).await.map(|outcome| outcome.effect)
     }
 
     async fn shown(server: &Core) -> CaSettings {

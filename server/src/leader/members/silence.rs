@@ -379,7 +379,9 @@ mod tests {
         for second in 1..=20 {
             run(&table, 1, 1..10, CALM, Listing::Listed).await;
             report.sequence = second;
-            report.silent.extend((second == 20).then(|| "pod-0".parse().unwrap()));
+            if second == 20 {
+                report.silent.push("pod-0".parse().unwrap());
+            }
             table.record_server_report(&report, Vec::new(), &Default::default());
         }
 
