@@ -154,6 +154,7 @@ impl Adoption<'_> {
             // The fence may end a session before it is read again, and its holder would not know.
             record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
             switch::prepare_node_agents(self, &agents).await?;
+            fence::shorten_restart(&agents).await;
         }
         record.claim(self).await?;
         let agents = fence::prepare(self, &agents).await?;

@@ -35,6 +35,14 @@ pub(super) async fn is_begun(agents: &[Agent]) -> bool {
     !each(agents, Agent::is_fenced).await.is_ok_and(|fenced| !fenced.contains(&true))
 }
 
+/// Makes each server take a snapshot. It then restarts from that, instead of replaying its log after the election.
+pub(super) async fn shorten_restart(agents: &[Agent]) {
+    for server in agents.iter().filter(|agent| agent.is_server()) {
+        // With `stale`, a follower does not forward the request. A failure only costs time.
+        let _either = server.client.get_bytes("/v1/snapshot", &[("stale", "")]).await;
+    }
+}
+
 /// Adds the fence to the configuration, which has no effect before a restart. Returns the agents that may lack it,
 /// including those that have started since `agents` were listed.
 pub(super) async fn prepare(adoption: &Adoption<'_>, agents: &[Agent]) -> Result<Vec<Agent>> {
