@@ -150,7 +150,7 @@ impl Adoption<'_> {
         // A run that continues must not prolong the interruption.
         if !fence::is_begun(&agents).await {
             self.progress("rehearsing the import while Consul serves");
-            let held = import::copy(self, Agent::server(&agents)?, &lictor, Strictness::Rehearsal).await?;
+            let held = import::copy(self, Agent::leader(&agents).await?, &lictor, Strictness::Rehearsal).await?;
             // The fence may end a session before it is read again, and its holder would not know.
             record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
             switch::prepare_node_agents(self, &agents).await?;
@@ -166,8 +166,9 @@ impl Adoption<'_> {
         // After another run has switched, an import would delete its clients' writes.
         record.claim(self).await?;
         self.progress("importing the snapshot");
+        let leader = Agent::leader(&agents).await?;
         let (held, registrations) = tokio::try_join!(
-            import::copy(self, Agent::server(&agents)?, &lictor, Strictness::Fenced),
+            import::copy(self, leader, &lictor, Strictness::Fenced),
             registrations::read_all(&agents),
         )?;
         record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);

@@ -43,6 +43,16 @@ impl Agent {
         agents.iter().find(|agent| agent.is_server()).ok_or_else(|| Error::new("no server of Consul runs"))
     }
 
+    /// The leader, or any server if that is unknown. A follower would decode and encode each response again.
+    pub(super) async fn leader(agents: &[Self]) -> Result<&Self> {
+        let server = Self::server(agents)?;
+        let address = server.get::<SocketAddr>("/v1/status/leader").await.ok();
+        let leader_ip = address.map(|address| address.ip().to_string());
+
+        let is_leader = |agent: &&Self| agent.pod.status.as_ref().is_some_and(|status| status.pod_ip == leader_ip);
+        Ok(agents.iter().filter(|agent| agent.is_server()).find(is_leader).unwrap_or(server))
+    }
+
     pub(super) async fn connect(adoption: &Adoption<'_>, pod: Pod, token: Option<String>) -> Result<Self> {
         let Adoption { cluster, release, .. } = adoption;
         let ports = release::container(&pod).into_iter().flat_map(|container| container.ports.iter().flatten());
