@@ -16,6 +16,8 @@ use crate::{Error, Result};
 
 /// Maximum concurrent connections. Each holds one connection to the API server.
 const CONNECTIONS_MAX: usize = 64;
+/// Bytes per copy, so that a snapshot or a list of all keys needs few of them.
+const COPY_BUFFER: usize = 128 * 1024;
 
 /// The far end of a tunnel.
 #[derive(Clone)]
@@ -96,7 +98,7 @@ impl Remote {
         let mut forwarder = self.connect(cluster).await?;
         if let Some(mut stream) = forwarder.take_stream(self.port) {
             // The local client sees a broken connection, and reports it in its own terms.
-            let _ = tokio::io::copy_bidirectional(&mut local, &mut stream).await;
+            let _ = tokio::io::copy_bidirectional_with_sizes(&mut local, &mut stream, COPY_BUFFER, COPY_BUFFER).await;
         }
         forwarder.abort();
         Ok(())
