@@ -7,6 +7,9 @@ use std::time::{Duration, SystemTime};
 /// Valgrind slows a process down about fifty times.
 pub(crate) const START_LIMIT: Duration = Duration::from_secs(180);
 
+/// The functions of the C library and of jemalloc that allocate.
+const ALLOCATORS: [&str; 5] = ["malloc", "mallocx", "calloc", "realloc", "rallocx"];
+
 /// The counter of one process.
 pub(crate) struct Callgrind {
     /// Where callgrind writes its counts: this name with `.1`, `.2` and so on.
@@ -19,6 +22,7 @@ pub(crate) struct Callgrind {
 /// The work between two dumps.
 pub(crate) struct Count {
     pub(crate) instructions: f64,
+    pub(crate) allocations: u64,
     pub(crate) seconds: f64,
 }
 
@@ -28,8 +32,9 @@ impl Callgrind {
     }
 
     /// Returns the words that precede the counted command.
-    pub(crate) fn runner(&self) -> [String; 3] {
-        ["valgrind".into(), "--tool=callgrind".into(), format!("--callgrind-out-file={}", self.counts.display())]
+    pub(crate) fn runner(&self) -> [String; 4] {
+        let output = format!("--callgrind-out-file={}", self.counts.display());
+        ["valgrind".into(), "--tool=callgrind".into(), "--compress-strings=no".into(), output]
     }
 
     /// Dumps the counters and returns the work since the last dump.
@@ -45,6 +50,16 @@ impl Callgrind {
         let since = std::mem::replace(&mut self.since, at);
         let seconds = at.duration_since(since).expect("a later time").as_secs_f64();
         let total = text.lines().find_map(|line| line.strip_prefix("totals: ")).expect("a total in callgrind's file");
-        Count { instructions: total.trim().parse().expect("a number"), seconds }
+        Count { instructions: total.trim().parse().expect("a number"), allocations: allocations(&text), seconds }
     }
+}
+
+/// Sums the calls of [`ALLOCATORS`] in a dump, where the number of calls follows the name of the callee.
+fn allocations(dump: &str) -> u64 {
+    let calls = |(callee, calls): (&str, &str)| {
+        let name = callee.strip_prefix("cfn=")?.trim_start_matches("_rjem_");
+        let count = calls.strip_prefix("calls=")?.split(' ').next()?.parse::<u64>().ok();
+        count.filter(|_| ALLOCATORS.contains(&name))
+    };
+    dump.lines().zip(dump.lines().skip(1)).filter_map(calls).sum()
 }

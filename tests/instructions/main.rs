@@ -5,5 +5,6 @@
 //! when it was set. Lower a budget after an optimization; justify an increase in its commit message.
 
 mod callgrind;
+mod grpc;
 mod proxy;
 mod server;

@@ -1,10 +1,11 @@
-//! An HTTP/1.1 request through the built-in proxy, with mTLS and a path rule.
+//! HTTP/1.1 requests and gRPC calls through the built-in proxy, with mTLS and a path rule.
 //!
 //! The service calls itself, so one process does the work of both sidecars. Its background work is negligible.
 
 use std::process::{Child, Command, Stdio};
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use lictor_tests::process::{lictor, next_address};
 use lictor_tests::{Agent, eventually, http};
 use serde_json::json;
@@ -13,13 +14,22 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::callgrind::{Callgrind, START_LIMIT};
+use crate::grpc;
 
 /// Maximum instructions per request, outbound and inbound together.
 const BUDGET: u64 = 150_000;
+/// The same without `x-forwarded-client-cert`.
+const BUDGET_WITHOUT_CERTIFICATE: u64 = 150_000;
+const BUDGET_PER_HEADER: u64 = 10_000;
+const BUDGET_OF_GRPC: u64 = 500_000;
+const ALLOCATIONS_MAX: u64 = 80;
 const WARM_UP: u64 = 100;
 const REQUESTS: u64 = 2_000;
+const FURTHER_HEADERS: u64 = 10;
 const APPLICATION_PORT: u16 = 20_080;
 const UPSTREAM_PORT: u16 = 20_081;
+/// The response's status if the request had no certificate header.
+const WITHOUT_CERTIFICATE: u16 = 203;
 
 /// Killed on drop.
 struct Proxy(Child);
@@ -33,7 +43,7 @@ impl Drop for Proxy {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http_request_stays_within_its_instruction_budget() {
+async fn requests_stay_within_their_instruction_budgets() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let host = next_address();
     let mut tasks = JoinSet::new();
@@ -57,20 +67,53 @@ async fn http_request_stays_within_its_instruction_budget() {
     })
     .await;
 
-    let mut client = BufReader::new(TcpStream::connect(&upstream).await.expect("the upstream's listener"));
-    get(&mut client, WARM_UP).await;
-    callgrind.count(proxy.0.id());
-    get(&mut client, REQUESTS).await;
-    let each = callgrind.count(proxy.0.id()).instructions as u64 / REQUESTS;
-    println!("summary: HTTP request: {each} instructions, at most {BUDGET}");
-    assert!(each <= BUDGET, "an HTTP request takes {each} instructions, {BUDGET} are allowed");
+    let mut per_request = async |requests: &mut dyn FnMut(u64) -> LocalBoxFuture<'static, ()>| {
+        requests(WARM_UP).await;
+        callgrind.count(proxy.0.id());
+        requests(REQUESTS).await;
+        let count = callgrind.count(proxy.0.id());
+        (count.instructions as u64 / REQUESTS, count.allocations / REQUESTS)
+    };
+    let (usual, _) = per_request(&mut |times| Box::pin(get(upstream.clone(), 0, times))).await;
+
+    remove_certificate_header(&agent, &upstream).await;
+    let (bare, allocations) = per_request(&mut |times| Box::pin(get(upstream.clone(), 0, times))).await;
+    let (long, _) = per_request(&mut |times| Box::pin(get(upstream.clone(), FURTHER_HEADERS, times))).await;
+    let (call, _) = per_request(&mut |times| Box::pin(grpc::call(upstream.clone(), times))).await;
+
+    let results = [
+        ("HTTP request", usual, "instructions", BUDGET),
+        ("HTTP request without the certificate header", bare, "instructions", BUDGET_WITHOUT_CERTIFICATE),
+        ("HTTP request without the certificate header", allocations, "allocations", ALLOCATIONS_MAX),
+        ("each further header", (long - bare) / FURTHER_HEADERS, "instructions", BUDGET_PER_HEADER),
+        ("gRPC call", call, "instructions", BUDGET_OF_GRPC),
+    ];
+    for (what, count, unit, budget) in results {
+        println!("summary: {what}: {count} {unit}, at most {budget}");
+    }
+    for (what, count, unit, budget) in results {
+        assert!((1..=budget).contains(&count), "{what}: {count} {unit}, and {budget} are allowed");
+    }
+}
+
+async fn remove_certificate_header(agent: &Agent, upstream: &str) {
+    let mesh = json!({"Kind": "mesh", "HTTP": {"SanitizeXForwardedClientCert": true}});
+    agent.client().put_json::<_, bool>("/v1/config", &[], &mesh).await.expect("a valid entry");
+
+    eventually("the header is removed", START_LIMIT, async || {
+        match http::send(upstream, "", "GET /items/1", "").await {
+            Ok(response) if response.status == WITHOUT_CERTIFICATE => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
 }
 
 async fn register(agent: &Agent) {
     let (host, client) = (&agent.address, agent.client());
     let permissions = json!([
         {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
-        {"Action": "allow", "HTTP": {"PathPrefix": "/items/", "Methods": ["GET"]}},
+        {"Action": "allow", "HTTP": {"PathPrefix": "/items/", "Methods": ["GET", "POST"]}},
     ]);
     let upstream = json!({"DestinationName": "web", "LocalBindAddress": host, "LocalBindPort": UPSTREAM_PORT});
     let proxy = json!({"LocalServiceAddress": host, "Config": {"bind_address": host}, "Upstreams": [upstream]});
@@ -88,25 +131,38 @@ async fn register(agent: &Agent) {
     }
 }
 
-/// Responds to every request with one line.
+/// Responds to every request with one line, and to every gRPC call with its message.
 async fn serve(listener: TcpListener) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
         connections.spawn(async move {
+            // HTTP/2's preface begins with this letter, and no request of the test does.
+            let mut first = [0];
+            if stream.peek(&mut first).await.is_ok() && first == *b"P" {
+                return grpc::serve(stream).await;
+            }
+
             let mut stream = BufReader::new(stream);
-            while read_until(&mut stream, "\r\n\r\n").await.is_some() {
-                let response = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 6\r\n\r\nhello\n";
-                stream.write_all(response).await.expect("the proxy reads the response");
+            while let Some(request) = read_until(&mut stream, "\r\n\r\n").await {
+                let is_probe = !request.contains("User-Agent: test") && !request.contains("x-forwarded-client-cert");
+                let status = if is_probe { WITHOUT_CERTIFICATE } else { 200 };
+                let response =
+                    format!("HTTP/1.1 {status} OK\r\nContent-Type: text/plain\r\nContent-Length: 6\r\n\r\nhello\n");
+                stream.write_all(response.as_bytes()).await.expect("the proxy reads the response");
             }
         });
     }
 }
 
-async fn get(client: &mut BufReader<TcpStream>, times: u64) {
+/// Sends requests with three usual headers and `further` others, one after the other.
+async fn get(upstream: String, further: u64, times: u64) {
+    let mut client = BufReader::new(TcpStream::connect(upstream).await.expect("the upstream's listener"));
+    let others = String::from_iter((0..further).map(|number| format!("X-Custom-{number}: a value of 20 bytes.\r\n")));
+    let request = format!("GET /items/1 HTTP/1.1\r\nHost: web\r\nUser-Agent: test\r\nAccept: */*\r\n{others}\r\n");
+
     for _ in 0..times {
-        let request = b"GET /items/1 HTTP/1.1\r\nHost: web\r\nUser-Agent: test\r\nAccept: */*\r\n\r\n";
-        client.write_all(request).await.expect("the proxy reads the request");
-        let response = tokio::time::timeout(START_LIMIT, read_until(client, "hello\n")).await;
+        client.write_all(request.as_bytes()).await.expect("the proxy reads the request");
+        let response = tokio::time::timeout(START_LIMIT, read_until(&mut client, "hello\n")).await;
         let response = response.ok().flatten().expect("the application's response");
         assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     }
