@@ -24,7 +24,7 @@ fn operator_imports_run_one_way() {
 
 #[test]
 fn proxy_core_imports_neither_direction() {
-    const CORE: &[&str] = &["settings", "plans", "request_field", "io", "telemetry", "http", "jwt"];
+    const CORE: &[&str] = &["settings", "plans", "head", "request_field", "io", "telemetry", "http", "jwt"];
     let standalone = [CORE, &["inbound", "outbound", "guards"]].concat();
     let mut rules: Vec<_> = CORE.iter().enumerate().map(|(index, layer)| (*layer, &CORE[..index])).collect();
     rules.extend([

@@ -5,8 +5,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Response;
-use hyper::http::request::Parts;
 use lictor_agent_core::proxy::plans::registration;
 use lictor_proxy_config::Match;
 use lictor_proxy_config::guards::{AuthorizerTarget, Guards, RateLimit};
@@ -16,6 +14,7 @@ use lictor_runtime::transport::Boxed;
 use lictor_types::{ServiceName, service};
 use tokio::sync::SetOnce;
 
+use crate::head::{Head, Response};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::matcher::Matcher;
@@ -146,7 +145,7 @@ impl Guard for Compiled {
     fn on_request<'a>(
         &'a self,
         exchange: &'a Arc<Exchange>,
-        head: &'a mut Cow<'_, Parts>,
+        head: &'a mut Cow<'_, Head>,
         body: &'a mut Incoming,
     ) -> Boxed<'a, Result<(), Response<ResponseBody>>> {
         let chain =

@@ -17,11 +17,11 @@ mod watched;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use hyper::http::request::Parts;
 use lictor_agent_core::jwt::{Claims, scalar};
 use lictor_types::intention_jwt::{JwtRequirement, RequiredProvider};
 use serde_json::Value;
 
+use crate::head::Head;
 use crate::http::failure::Failure;
 pub(crate) use keys::KeyFetcher;
 pub(crate) use location::locations;
@@ -72,7 +72,7 @@ impl Tokens {
         &mut self,
         requirement: &Requirement,
         providers: &[Arc<Provider>],
-        head: &Parts,
+        head: &Head,
         now: SystemTime,
         fetcher: &KeyFetcher,
     ) -> Result<(), Failure> {
@@ -97,7 +97,7 @@ impl Tokens {
     }
 
     /// Prepares the request for the application: removes the tokens and adds their claims, as their providers say.
-    pub(crate) fn forward(&self, head: &mut Parts) -> Result<(), Failure> {
+    pub(crate) fn forward(&self, head: &mut Head) -> Result<(), Failure> {
         self.0.iter().try_for_each(|it| it.provider.forward(&it.payload, head))
     }
 

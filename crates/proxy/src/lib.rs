@@ -17,6 +17,7 @@
 pub mod edge;
 #[doc(hidden)]
 pub mod guards;
+mod head;
 mod http;
 pub mod inbound;
 pub mod io;

@@ -1,20 +1,21 @@
 //! Headers and pseudo-headers by name, as routes, intentions, hashes and access logs refer to them.
 
-use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName};
-use hyper::http::request::Parts;
+use hyper::header::{CONTENT_TYPE, HOST, HeaderName};
+
+use crate::head::{Head, Headers};
 
 /// The methods of RFC 9110 and RFC 5789.
 pub(crate) const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
 
 /// The scheme by which the client has sent an accepted request: `http` or `https`.
-pub(crate) fn scheme(head: &Parts) -> &'static str {
-    let first = head.headers.get("x-forwarded-proto").and_then(|it| it.to_str().ok()?.split(',').next());
+pub(crate) fn scheme(head: &Head) -> &'static str {
+    let first = head.headers.get("x-forwarded-proto").and_then(|it| it.to_str()?.split(',').next());
     let is_https = first.is_some_and(|it| it.trim().eq_ignore_ascii_case("https"));
     if is_https { "https" } else { "http" }
 }
 
 /// Whether a message is gRPC. gRPC-Web is not.
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+pub(crate) fn is_grpc(headers: &Headers) -> bool {
     let rest = headers.get(CONTENT_TYPE).and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
@@ -44,7 +45,7 @@ impl Field {
     }
 
     /// The value of each line with this name.
-    pub(crate) fn values<'a>(&self, head: &'a Parts) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    pub(crate) fn values<'a>(&self, head: &'a Head) -> impl Iterator<Item = &'a [u8]> {
         let (pseudo, lines) = match self {
             Self::Method => (Some(head.method.as_str()), None),
             Self::Path => (head.uri.path_and_query().map(|it| it.as_str()), None),

@@ -84,14 +84,22 @@ pub fn intentions_of(destination: &str, intentions: Vec<Intention>) -> Intention
     active
 }
 
-/// A request head from `METHOD TARGET` and lines of `name: value`.
+/// A request head from `METHOD TARGET` and lines of `name: value`, as HTTP/1 keeps it.
 #[cfg(test)]
-pub(crate) fn head(text: &str) -> hyper::http::request::Parts {
+pub(crate) fn head(text: &str) -> crate::head::Head {
     let mut lines = text.lines();
     let (method, target) = lines.next().unwrap().split_once(' ').unwrap();
-    let request = hyper::Request::builder().method(method).uri(target);
-    let headers = lines.map(|line| line.split_once(": ").unwrap());
-    headers.fold(request, |request, (name, value)| request.header(name, value)).body(()).unwrap().into_parts().0
+    let mut headers = crate::head::Headers::parsed(b"", &[], 0).unwrap();
+    for (name, value) in lines.map(|line| line.split_once(": ").unwrap()) {
+        headers.append(name.parse::<hyper::header::HeaderName>().unwrap(), value.parse().unwrap());
+    }
+    crate::head::Head { method: method.parse().unwrap(), uri: target.parse().unwrap(), headers, ..Default::default() }
+}
+
+/// `head` as the `http` crate keeps it.
+#[cfg(test)]
+pub(crate) fn parts(head: crate::head::Head) -> hyper::http::request::Parts {
+    hyper::Request::from(head).into_parts().0
 }
 
 /// A plain connection over loopback.
@@ -104,7 +112,7 @@ pub(crate) fn client() -> crate::http::exchange::Client {
 
 /// The log record of a loopback connection on which nothing has happened.
 #[cfg(test)]
-pub(crate) fn record(head: Option<&hyper::http::request::Parts>) -> crate::telemetry::access_log::Record<'_> {
+pub(crate) fn record(head: Option<&crate::head::Head>) -> crate::telemetry::access_log::Record<'_> {
     crate::telemetry::access_log::Record {
         remote: ([127, 0, 0, 1], 50_000).into(),
         local: ([127, 0, 0, 1], 9191).into(),

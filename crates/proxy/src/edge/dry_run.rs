@@ -5,6 +5,7 @@ use lictor_route_table::{Header, Listener};
 
 use super::listeners::ByHostname;
 use super::requests;
+use crate::head::Head;
 
 /// The open listener on `port` for the SNI or hostname `name`, which is in lower case. Certificates are not checked.
 pub fn listener<'a>(header: &'a Header, port: u16, name: &str) -> Option<&'a Listener> {
@@ -20,5 +21,5 @@ pub fn listener<'a>(header: &'a Header, port: u16, name: &str) -> Option<&'a Lis
 /// # Errors
 /// The reason why the gateway responds with 400.
 pub fn admit(head: &mut Parts) -> Result<String, String> {
-    requests::normalize(head, &[]).map(String::from).map_err(|failure| failure.to_string())
+    Head::edit(head, |head| requests::normalize(head, &[]).map(String::from)).map_err(|failure| failure.to_string())
 }

@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
-use hyper::http::request::Parts;
+use hyper::header::{HOST, HeaderName, HeaderValue};
 use lictor_runtime::Cidr;
 
+use crate::head::{Head, Headers, Name, Value};
 use crate::http::alias;
 use crate::http::exchange::Client;
 use crate::http::failure::Failure;
@@ -37,16 +37,15 @@ impl Peer {
     }
 
     /// Runs [`message::accept`], and replaces the forwarding headers, or extends them if the peer is `trusted`.
-    pub(super) fn accept(&self, head: &mut Parts, client: &Client, trusted: &[Cidr]) -> Result<(), Failure> {
+    pub(super) fn accept(&self, head: &mut Head, client: &Client, trusted: &[Cidr]) -> Result<(), Failure> {
         let is_trusted = |address| trusted.iter().any(|range| range.holds(address));
         let is_proxy = is_trusted(self.address);
         if is_proxy {
             client_cert::forward(&mut head.headers, None);
         } else {
-            let forged: Vec<_> = head.headers.keys().filter(|name| is_reserved(name)).cloned().collect();
-            forged.into_iter().for_each(|name| drop(head.headers.remove(name)));
+            head.headers.remove_if(is_reserved);
         }
-        let scheme = is_proxy.then(|| head.headers.get(FORWARDED_PROTO).cloned()).flatten();
+        let scheme = is_proxy.then(|| head.headers.get(FORWARDED_PROTO).map(Value::to_header_value)).flatten();
         // It removes the headers that `Connection` names, so ours are added afterwards.
         message::accept(head, client)?;
         if scheme.is_some() {
@@ -56,8 +55,8 @@ impl Peer {
         let mut hops = self.element.clone();
         if is_proxy && head.headers.contains_key(FORWARDED_FOR) {
             head.extensions.insert(ForwardedFor(origin(&head.headers, self.address, is_trusted)));
-            let lines = head.headers.get_all(FORWARDED_FOR).iter().chain([&self.element]);
-            let joined = lines.map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b", "[..]);
+            let lines = Vec::from_iter(head.headers.get_all(&FORWARDED_FOR).map(Value::as_bytes));
+            let joined = [&lines[..], &[self.element.as_bytes()]].concat().join(&b", "[..]);
             hops = HeaderValue::try_from(joined).unwrap_or(hops);
         }
         head.headers.insert(FORWARDED_FOR, hops);
@@ -66,16 +65,16 @@ impl Peer {
     }
 
     /// Adds the headers that ingress-nginx sends, unless a trusted proxy has.
-    fn describe(&self, head: &mut Parts, client: &Client, is_proxy: bool) {
+    fn describe(&self, head: &mut Head, client: &Client, is_proxy: bool) {
         // A node port or a load balancer may have changed the port, and applications build links from this header.
         let port =
             is_proxy.then(|| message::forwarded_port(head, client)).flatten().or_else(|| message::host_port(head));
         let port = port.filter(|port| *port != client.local.port());
-        head.headers.entry(FORWARDED_PORT).or_insert_with(|| port.map_or_else(|| self.port.clone(), HeaderValue::from));
+        head.headers.insert_default(FORWARDED_PORT, || port.map_or_else(|| self.port.clone(), HeaderValue::from));
         let origin = head.extensions.get().map(|ForwardedFor(origin)| *origin);
-        head.headers.entry(REAL_IP).or_insert_with(|| origin.map_or_else(|| self.element.clone(), value_of));
-        if let Some(host) = head.headers.get(HOST).cloned() {
-            head.headers.entry(FORWARDED_HOST).or_insert(host);
+        head.headers.insert_default(REAL_IP, || origin.map_or_else(|| self.element.clone(), value_of));
+        if let Some(host) = head.headers.get(HOST).map(Value::to_header_value) {
+            head.headers.insert_default(FORWARDED_HOST, || host);
         }
     }
 }
@@ -84,23 +83,22 @@ fn value_of(address: IpAddr) -> HeaderValue {
     HeaderValue::try_from(address.to_string()).expect("an IP address is a valid header value")
 }
 
-fn is_reserved(name: &HeaderName) -> bool {
-    let name = name.as_str();
-    name.starts_with(['x', 'f'])
-        && RESERVED.iter().any(|reserved| {
-            let prefix = name.get(..reserved.len()).filter(|_| reserved.ends_with('-'));
-            alias::is_same(prefix.unwrap_or(name), reserved)
-        })
+fn is_reserved(name: Name<'_>) -> bool {
+    let matches = |reserved: &&str| {
+        if reserved.ends_with('-') { alias::starts_with(name, reserved) } else { alias::is_same(name, reserved) }
+    };
+    matches!(name.lowercase().next(), Some(b'x' | b'f')) && RESERVED.iter().any(matches)
 }
 
 /// The last hop of `x-forwarded-for` that is no trusted proxy. What precedes it is that client's own claim.
-fn origin(headers: &HeaderMap, peer: IpAddr, is_trusted: impl Fn(IpAddr) -> bool) -> IpAddr {
+fn origin(headers: &Headers, peer: IpAddr, is_trusted: impl Fn(IpAddr) -> bool) -> IpAddr {
     let parse = |hop: &[u8]| {
         let hop = str::from_utf8(hop).ok()?.trim();
         // Some load balancers add the port.
         hop.parse().or_else(|_| hop.parse::<SocketAddr>().map(|it| it.ip())).ok()
     };
-    let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();
+    let name = FORWARDED_FOR;
+    let lines = headers.get_all(&name).rev();
     let mut origin = peer;
     for hop in lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')).map_while(parse) {
         origin = IpAddr::to_canonical(&hop);
@@ -122,13 +120,14 @@ mod tests {
         let (mut head, client) = (head(&format!("GET /\nhost: x\n{lines}")), client());
         let trusted: Vec<Cidr> = trusted.iter().map(|it| it.parse().unwrap()).collect();
         Peer::new(&client, true).accept(&mut head, &client, &trusted).unwrap();
-        assert_eq!(head.headers.remove(FORWARDED_HOST), head.headers.remove(HOST));
-        assert_eq!(head.headers.remove(REAL_IP), Some(value_of(message::client_address(&head, &client))));
-        head.headers.remove(FORWARDED_PORT);
-        if head.headers[REQUEST_ID].len() == 36 {
-            head.headers.remove(REQUEST_ID);
+        let mut headers = head.headers.to_map().into_owned();
+        assert_eq!(headers.remove(FORWARDED_HOST), headers.remove(HOST));
+        assert_eq!(headers.remove(REAL_IP), Some(value_of(message::client_address(&head, &client))));
+        headers.remove(FORWARDED_PORT);
+        if headers[REQUEST_ID].len() == 36 {
+            headers.remove(REQUEST_ID);
         }
-        let mut lines: Vec<_> = head.headers.iter().map(|(name, it)| format!(" {name}={it:?}")).collect();
+        let mut lines: Vec<_> = headers.iter().map(|(name, it)| format!(" {name}={it:?}")).collect();
         lines.sort();
         format!("{}{}", message::client_address(&head, &client), lines.concat().replace('"', ""))
     }

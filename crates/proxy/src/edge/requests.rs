@@ -6,13 +6,13 @@ use std::sync::Arc;
 use futures_util::TryFutureExt;
 use hyper::Version;
 use hyper::header::{CONNECTION, HOST, HeaderValue};
-use hyper::http::request::Parts;
 use rustls::pki_types::CertificateDer;
 
 use super::client_check::ClientCheck;
 use super::forwarded::Peer;
 use super::listeners::{Listener, Listeners, Mode};
 use super::port::Port;
+use crate::head::Head;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::failure::Failure;
 use crate::http::message::{self, CLIENT_CERT, INVALID_HOST, Principal};
@@ -59,7 +59,7 @@ impl Session {
 }
 
 impl Handler for Requests {
-    fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+    fn handle(self: Arc<Self>, mut head: Head, body: Incoming, client: Arc<Client>) -> Responding {
         let (shared, listeners) = (&*self.port.shared, self.port.listeners.load());
         let (is_http1, log) = (head.version != Version::HTTP_2, listeners.settings.log.clone());
         let responding: Responding = match self.admit(&mut head, &client, &listeners) {
@@ -75,7 +75,7 @@ impl Handler for Requests {
         }
         // The client moves on before the connection closes under its next request.
         Box::pin(responding.map_ok(|mut response| {
-            response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
+            response.head.headers.insert_default(CONNECTION, || HeaderValue::from_static("close"));
             response
         }))
     }
@@ -87,7 +87,7 @@ impl Requests {
     }
 
     /// Brings a request into the form that routes and backends see, and returns its listener.
-    fn admit<'a>(&self, head: &mut Parts, client: &Client, listeners: &'a Listeners) -> Result<&'a Listener, Failure> {
+    fn admit<'a>(&self, head: &mut Head, client: &Client, listeners: &'a Listeners) -> Result<&'a Listener, Failure> {
         self.peer.accept(head, client, &listeners.settings.trusted_proxies)?;
         let listener = listeners.select(&normalize(head, &listeners.settings.upgrades)?).ok_or(Failure::NoRoute)?;
         let by_sni = || listeners.select(client.server_name.as_deref().unwrap_or_default());
@@ -107,7 +107,7 @@ impl Requests {
 }
 
 /// Restricts an accepted request to what routes can check, and normalizes its path. Returns its hostname.
-pub(super) fn normalize<'a>(head: &'a mut Parts, upgrades: &[String]) -> Result<Cow<'a, str>, Failure> {
+pub(super) fn normalize<'a>(head: &'a mut Head, upgrades: &[String]) -> Result<Cow<'a, str>, Failure> {
     message::restrict(head, upgrades)?;
     normalize::at_gateway(head)?;
     head.headers.get(HOST).and_then(|it| hostname(it.as_bytes())).ok_or(INVALID_HOST)

@@ -2,27 +2,31 @@
 //!
 //! CGI, WSGI and PHP give the application one variable for all of them, so a client could forge a header by an alias.
 
-use hyper::header::{HeaderMap, HeaderName};
+use hyper::header::HeaderName;
 
 use super::message;
+use crate::head::{Headers, Name};
 
-/// Whether two names in lower case are equal but for their punctuation.
+/// Whether a name in any case and one in lower case are equal but for their punctuation.
 #[inline]
-pub(crate) fn is_same(one: &str, other: &str) -> bool {
+pub(crate) fn is_same(one: Name<'_>, other: &str) -> bool {
+    one.lowercase().len() == other.len() && starts_with(one, other)
+}
+
+/// The same for the start of `name`.
+pub(crate) fn starts_with(name: Name<'_>, prefix: &str) -> bool {
     let dashed = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
-    one.len() == other.len() && one.bytes().map(dashed).eq(other.bytes().map(dashed))
+    name.lowercase().take(prefix.len()).map(dashed).eq(prefix.bytes().map(dashed))
 }
 
 /// Removes the aliases of `name`.
-pub(crate) fn remove(headers: &mut HeaderMap, name: &HeaderName) {
-    let is_alias = |it: &&HeaderName| is_same(it.as_str(), name.as_str()) && *it != name && message::is_editable(it);
-    while let Some(alias) = headers.keys().find(is_alias).cloned() {
-        headers.remove(alias);
-    }
+pub(crate) fn remove(headers: &mut Headers, name: &HeaderName) {
+    let name = name.as_str();
+    headers.remove_if(|other| is_same(other, name) && !other.is(name) && message::is_editable(&other.to_header_name()));
 }
 
 /// Removes `name` with its aliases.
-pub(crate) fn remove_with(headers: &mut HeaderMap, name: &HeaderName) {
+pub(crate) fn remove_with(headers: &mut Headers, name: &HeaderName) {
     headers.remove(name);
     remove(headers, name);
 }

@@ -7,9 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
-use hyper::http::request::Parts;
-use hyper::http::response;
-use hyper::{HeaderMap, Response, StatusCode, Version};
+use hyper::{StatusCode, Version};
 use lictor_identity::SpiffeId;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, Rng};
@@ -24,6 +22,7 @@ use super::message;
 use super::pool::PrivatePools;
 use super::response::HeaderAction;
 use super::server::{ClientLimits, Tunnel};
+use crate::head::{Head, Headers, ResponseHead};
 use crate::io::stream::Stream;
 use crate::telemetry::access_log::{AccessLog, Record};
 use crate::telemetry::metrics::edges::{CallResult, EdgeMetrics, FinishedRequest};
@@ -53,14 +52,14 @@ pub(crate) struct Client {
 #[derive(Default)]
 pub(super) struct Activity {
     /// Interim responses that are still to be sent. Each HTTP/2 stream has its own task, which identifies it here.
-    interim: Mutex<Vec<(Option<task::Id>, response::Parts)>>,
+    interim: Mutex<Vec<(Option<task::Id>, ResponseHead)>>,
     /// Set when an upgrade has succeeded.
     pub(super) tunnel: Mutex<Option<Box<Tunnel>>>,
 }
 
 impl Activity {
     /// Takes the next interim response of the request that the current task has just polled.
-    pub(super) fn next_interim(&self) -> Option<response::Parts> {
+    pub(super) fn next_interim(&self) -> Option<ResponseHead> {
         let mut queued = self.interim.lock();
         let at = queued.iter().position(|(owner, _)| *owner == task::try_id())?;
         Some(queued.remove(at).1)
@@ -118,7 +117,7 @@ impl Timeouts {
 /// Authorizes a request in progress again, after the rules have changed.
 pub(crate) trait Reauthorize: Send + Sync {
     /// Whether `caller` may continue the request `head`.
-    fn allows(&self, caller: &SpiffeId, head: &Parts) -> bool;
+    fn allows(&self, caller: &SpiffeId, head: &Head) -> bool;
 }
 
 /// What applies to an exchange for its lifetime.
@@ -144,7 +143,7 @@ pub(crate) struct Outcome {
     /// `NAMESPACE/NAME` of the Gateway API route that has matched.
     pub(crate) route: Option<Arc<str>>,
     /// Retained only for an access log.
-    pub(crate) response_headers: Option<HeaderMap>,
+    pub(crate) response_headers: Option<Headers>,
     /// What an authorization service adds to the response.
     pub(crate) response_edits: Vec<(HeaderAction, HeaderName, HeaderValue)>,
     /// The time until the upstream's response head.
@@ -185,7 +184,7 @@ impl Outcome {
     }
 
     /// The outcome as access logs and header templates see it. A TCP connection has no `head`.
-    pub(crate) fn record<'a>(&'a self, client: &'a Client, head: Option<&'a Parts>, duration: Duration) -> Record<'a> {
+    pub(crate) fn record<'a>(&'a self, client: &'a Client, head: Option<&'a Head>, duration: Duration) -> Record<'a> {
         Record {
             remote: client.remote,
             local: client.local,
@@ -210,7 +209,7 @@ impl Outcome {
 /// A request in progress. Both bodies share it, and dropping the last one records it.
 pub(crate) struct Exchange {
     /// The head as it was routed or authorized.
-    pub(crate) head: Parts,
+    pub(crate) head: Head,
     pub(crate) client: Arc<Client>,
     pub(super) policy: RequestPolicy,
     /// Replaces the timeouts of `policy`.
@@ -240,7 +239,7 @@ impl Interrupt {
 }
 
 impl Exchange {
-    pub(crate) fn begin(head: Parts, client: Arc<Client>, policy: RequestPolicy) -> Arc<Self> {
+    pub(crate) fn begin(head: Head, client: Arc<Client>, policy: RequestPolicy) -> Arc<Self> {
         Arc::new(Self {
             head,
             client,
@@ -287,7 +286,7 @@ impl Exchange {
     }
 
     /// Passes an interim response other than 100 on to the client.
-    pub(super) fn inform(&self, mut head: response::Parts) {
+    pub(super) fn inform(&self, mut head: ResponseHead) {
         /// They are hints, and flow control does not hold them back.
         const HINTS_MAX: u8 = 64;
         let mut outcome = self.outcome();
@@ -302,14 +301,12 @@ impl Exchange {
     /// Sends `100 Continue`, once, if the client expects it.
     pub(crate) fn send_continue(&self) {
         if expects_continue(&self.head.headers) && !std::mem::replace(&mut self.outcome().has_sent_continue, true) {
-            let mut head = Response::new(()).into_parts().0;
-            head.status = StatusCode::CONTINUE;
-            self.queue_interim(head);
+            self.queue_interim(ResponseHead { status: StatusCode::CONTINUE, ..ResponseHead::default() });
         }
     }
 
     /// The client's server is polling this exchange, so it needs no wake-up.
-    fn queue_interim(&self, head: response::Parts) {
+    fn queue_interim(&self, head: ResponseHead) {
         if self.head.version != Version::HTTP_10 {
             self.client.activity.interim.lock().push((task::try_id(), head));
         }

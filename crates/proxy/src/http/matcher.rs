@@ -1,12 +1,12 @@
 //! Request conditions, shared by routes and intentions.
 
-use hyper::http::request::Parts;
 use lictor_proxy_config::Match;
 use lictor_regex::FixedRegex;
 use lictor_route_table::compile_fixed_regex;
 use lictor_types::intention::{HeaderPermission, HttpPermission};
 
 use super::target;
+use crate::head::Head;
 use crate::request_field::Field;
 
 /// A regular expression that the proxy cannot compile.
@@ -124,7 +124,7 @@ impl Matcher {
     }
 
     /// Whether `head` meets every condition.
-    pub(crate) fn matches(&self, head: &Parts) -> bool {
+    pub(crate) fn matches(&self, head: &Head) -> bool {
         let has_parameter = |(name, pattern): &(String, Pattern)| {
             parameter_bytes(head, name).is_some_and(|value| pattern.matches(value))
         };
@@ -148,11 +148,11 @@ impl Matcher {
 }
 
 /// The first value of a query parameter, undecoded.
-pub(crate) fn query_parameter<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
+pub(crate) fn query_parameter<'a>(head: &'a Head, name: &str) -> Option<&'a str> {
     str::from_utf8(parameter_bytes(head, name)?).ok()
 }
 
-fn parameter_bytes<'a>(head: &'a Parts, name: &str) -> Option<&'a [u8]> {
+fn parameter_bytes<'a>(head: &'a Head, name: &str) -> Option<&'a [u8]> {
     target::query(head)?.split(|byte| *byte == b'&').find_map(|pair| match pair.strip_prefix(name.as_bytes())? {
         [] => Some(&[][..]),
         rest => rest.strip_prefix(b"="),
@@ -176,7 +176,7 @@ impl HeaderCondition {
         })
     }
 
-    fn matches(&self, head: &Parts) -> bool {
+    fn matches(&self, head: &Head) -> bool {
         let mut values = self.field.values(head).peekable();
         if values.peek().is_none() {
             return self.is_inverted && matches!(self.pattern, Pattern::Any);

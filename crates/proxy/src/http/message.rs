@@ -8,20 +8,21 @@ use std::sync::Arc;
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
 };
-use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Uri, Version};
 use lictor_proxy_config::Protocol;
 
 use super::exchange::Client;
 use super::failure::Failure;
+use crate::head::{Head, Headers, Name, Value};
 pub(crate) use crate::request_field::{METHODS, is_grpc, scheme};
 
 pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
-const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 pub(super) const INVALID_TARGET: Failure = Failure::BadRequest("the request's target is neither a path nor a URL");
 pub(crate) const INVALID_HOST: Failure = Failure::BadRequest("the request's host is invalid");
@@ -36,7 +37,7 @@ pub(crate) enum Hop {
 
 impl Hop {
     /// The version in which `head` is sent to a service of `protocol`.
-    pub(crate) fn of(protocol: Protocol, head: &Parts) -> Self {
+    pub(crate) fn of(protocol: Protocol, head: &Head) -> Self {
         let is_http2 = match protocol {
             _ if is_upgrade(head) => false,
             Protocol::Http2 | Protocol::Grpc => true,
@@ -78,17 +79,17 @@ pub(crate) struct ForwardedScheme;
 pub(crate) struct Principal(pub(crate) Arc<str>);
 
 /// The address of the request's client. Only a gateway's trusted proxies can state another than their own.
-pub(crate) fn client_address(head: &Parts, client: &Client) -> IpAddr {
+pub(crate) fn client_address(head: &Head, client: &Client) -> IpAddr {
     head.extensions.get().map_or(client.remote.ip().to_canonical(), |ForwardedFor(address)| *address)
 }
 
 /// The port in `Host`, if it has one.
-pub(crate) fn host_port(head: &Parts) -> Option<u16> {
-    head.headers.get(HOST)?.to_str().ok()?.rsplit_once(':')?.1.parse().ok()
+pub(crate) fn host_port(head: &Head) -> Option<u16> {
+    head.headers.get(HOST)?.to_str()?.rsplit_once(':')?.1.parse().ok()
 }
 
 /// The port at which an earlier proxy has received the request, if [`scheme`] is that of an earlier proxy too.
-pub(crate) fn forwarded_port(head: &Parts, client: &Client) -> Option<u16> {
+pub(crate) fn forwarded_port(head: &Head, client: &Client) -> Option<u16> {
     let is_https = scheme(head) == "https";
     // A sidecar's own listeners never serve HTTPS.
     let is_forwarded = if client.is_at_edge() { head.extensions.get::<ForwardedScheme>().is_some() } else { is_https };
@@ -97,13 +98,13 @@ pub(crate) fn forwarded_port(head: &Parts, client: &Client) -> Option<u16> {
 }
 
 /// Validates a received request and brings it into the shared form. It keeps the upgrades that the proxy can carry.
-pub(crate) fn accept(head: &mut Parts, client: &Client) -> Result<(), Failure> {
+pub(crate) fn accept(head: &mut Head, client: &Client) -> Result<(), Failure> {
     if let Some(Refused(failure)) = head.extensions.get() {
         return Err(*failure);
     }
     check_request_line(head)?;
     let headers = &mut head.headers;
-    if headers.keys().any(is_hop_by_hop) {
+    if headers.any(is_hop_by_hop) {
         if tokens(headers, &TRANSFER_ENCODING).enumerate().any(|(at, it)| at > 0 || !it.eq_ignore_ascii_case("chunked"))
         {
             return Err(Failure::TransferEncoding);
@@ -130,15 +131,13 @@ pub(crate) fn accept(head: &mut Parts, client: &Client) -> Result<(), Failure> {
     if !head.uri.path().starts_with('/') {
         return Err(Failure::NoRoute);
     }
-    if !head.headers.contains_key(REQUEST_ID) {
-        head.headers.extend(HeaderValue::try_from(client.rng.uuid()).map(|id| (REQUEST_ID, id)));
-    }
-    head.headers.entry(FORWARDED_PROTO).or_insert(HeaderValue::from_static("http"));
+    head.headers.insert_default(REQUEST_ID, || client.rng.uuid().try_into().expect("a UUID is a valid header value"));
+    head.headers.insert_default(FORWARDED_PROTO, || const { HeaderValue::from_static("http") });
     Ok(())
 }
 
 /// Refuses a method or target that the application could read differently than routes and intentions do.
-fn check_request_line(head: &Parts) -> Result<(), Failure> {
+fn check_request_line(head: &Head) -> Result<(), Failure> {
     if head.method == Method::CONNECT {
         return Err(Failure::Tunnel);
     }
@@ -158,7 +157,7 @@ fn check_request_line(head: &Parts) -> Result<(), Failure> {
 
 /// Restricts an accepted request to what rules can check: its method is in uppercase, which many applications convert
 /// it to, and it offers no upgrade but WebSocket and `upgrades`. An entry without a version stands for all.
-pub(crate) fn restrict(head: &mut Parts, upgrades: &[String]) -> Result<(), Failure> {
+pub(crate) fn restrict(head: &mut Head, upgrades: &[String]) -> Result<(), Failure> {
     if is_other_upgrade(head) {
         let is_listed = |name: &str| upgrades.iter().any(|it| it.eq_ignore_ascii_case(name));
         let is_allowed = |offer: &&str| {
@@ -189,8 +188,8 @@ fn is_carried(protocol: &str) -> bool {
 }
 
 /// Leaves exactly one `Host`. An authority in the URI wins (RFC 9112, section 3.2.2).
-fn move_authority(head: &mut Parts, client: &Client) -> Result<(), Failure> {
-    let host = match (head.uri.authority(), head.headers.get_all(HOST).iter().count()) {
+fn move_authority(head: &mut Head, client: &Client) -> Result<(), Failure> {
+    let host = match (head.uri.authority(), head.headers.get_all(&HOST).count()) {
         (_, 2..) => return Err(Failure::BadRequest("the request has more than one Host header")),
         (None, 1) => return Ok(()),
         (Some(authority), _) => HeaderValue::from_str(authority.as_str()),
@@ -209,26 +208,30 @@ fn move_authority(head: &mut Parts, client: &Client) -> Result<(), Failure> {
 
 /// Prepares a request in the shared form for the next hop. HTTP/1.1 usually needs no copy of it. `is_https` says that
 /// the application itself terminates TLS.
-pub(crate) fn for_hop(head: &mut Cow<'_, Parts>, hop: Hop, is_https: bool) -> Result<(), Failure> {
+pub(crate) fn for_hop(head: &mut Cow<'_, Head>, hop: Hop, is_https: bool) -> Result<(), Failure> {
     // A route that rewrites the path confines its requests to that one.
     if head.method == Method::OPTIONS && head.extensions.get::<AsteriskForm>().is_some() && head.uri == "/" {
         head.to_mut().uri = Uri::from_static("*");
     }
     if hop == Hop::Http2 {
         let head = head.to_mut();
-        let host = head.headers.remove(HOST).ok_or(INVALID_HOST)?;
+        let mut headers = std::mem::take(&mut head.headers).into_map();
+        let host = headers.remove(HOST).ok_or(INVALID_HOST)?;
         let mut uri = std::mem::take(&mut head.uri).into_parts();
         uri.scheme = Some(if is_https { Scheme::HTTPS } else { Scheme::HTTP });
         uri.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| INVALID_HOST)?);
         head.uri = Uri::from_parts(uri).map_err(|_| INVALID_HOST)?;
         head.version = Version::HTTP_2;
         // No request repeats it, so in HPACK's table it would only evict the headers that do repeat.
-        head.headers.get_mut(REQUEST_ID).into_iter().for_each(|id| id.set_sensitive(true));
+        if let Some(id) = headers.get_mut(REQUEST_ID) {
+            id.set_sensitive(true);
+        }
+        head.headers = headers.into();
         return Ok(());
     }
-    if head.version == Version::HTTP_2 && head.headers.get_all(COOKIE).iter().nth(1).is_some() {
+    if head.version == Version::HTTP_2 && head.headers.get_all(&COOKIE).nth(1).is_some() {
         // HTTP/2 may split cookies into several lines; HTTP/1.1 allows one (RFC 9113, section 8.2.3).
-        let lines: Vec<&[u8]> = head.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        let lines: Vec<&[u8]> = head.headers.get_all(&COOKIE).map(Value::as_bytes).collect();
         if let Ok(joined) = HeaderValue::try_from(lines.join(&b"; "[..])) {
             head.to_mut().headers.insert(COOKIE, joined);
         }
@@ -237,49 +240,69 @@ pub(crate) fn for_hop(head: &mut Cow<'_, Parts>, hop: Hop, is_https: bool) -> Re
 }
 
 /// Removes the hop-by-hop headers and those that `Connection` names, except `Host`, which the next hop needs.
-pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    if !headers.keys().any(is_hop_by_hop) {
+pub(super) fn remove_hop_by_hop(headers: &mut Headers) {
+    if !headers.any(is_hop_by_hop) {
         return;
     }
-    let named = tokens(headers, &CONNECTION).filter_map(|name| name.parse::<HeaderName>().ok());
-    let named = named.filter(|name| name != HOST);
-    let names: Vec<HeaderName> = headers.keys().filter(|name| is_hop_by_hop(name)).cloned().chain(named).collect();
-    names.into_iter().for_each(|name| drop(headers.remove(name)));
+
+    // The usual options need no lookup. The rest are sorted, because a client may send thousands.
+    let is_usual =
+        |option: &str| ["keep-alive", "upgrade", "host"].iter().any(|usual| option.eq_ignore_ascii_case(usual));
+    let options = tokens(headers, &CONNECTION).filter(|option| !is_usual(option));
+    let mut named = Vec::from_iter(options.map(str::to_ascii_lowercase));
+    named.sort_unstable();
+
+    let is_named = |name: Name<'_>| named.binary_search_by(|option| option.bytes().cmp(name.lowercase())).is_ok();
+    headers.remove_if(|name| is_hop_by_hop(name) || is_named(name));
 }
 
 /// Whether a header describes one connection, not the message.
-pub(crate) fn is_hop_by_hop(name: &HeaderName) -> bool {
-    matches!(
-        name.as_str(),
-        "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade" | "http2-settings"
-    )
+#[inline]
+pub(crate) fn is_hop_by_hop(name: Name<'_>) -> bool {
+    name.is("connection")
+        || name.is("keep-alive")
+        || name.is("proxy-connection")
+        || name.is("te")
+        || name.is("transfer-encoding")
+        || name.is("upgrade")
+        || name.is("http2-settings")
 }
 
 /// Whether configuration may change this header. Changing how a message is framed would desynchronize the connection.
 pub(crate) fn is_editable(name: &HeaderName) -> bool {
-    name != HOST && name != CONTENT_LENGTH && !is_hop_by_hop(name)
+    name != HOST && name != CONTENT_LENGTH && !is_hop_by_hop(name.into())
 }
 
 /// Adds the headers of an upgrade to `protocols`.
-pub(super) fn mark_upgrade(headers: &mut HeaderMap, protocols: HeaderValue) {
+pub(super) fn mark_upgrade(headers: &mut Headers, protocols: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, protocols);
 }
 
 /// Whether a request in the shared form offers an upgrade.
-pub(crate) fn is_upgrade(head: &Parts) -> bool {
+pub(crate) fn is_upgrade(head: &Head) -> bool {
     head.headers.contains_key(UPGRADE)
 }
 
 /// Whether a request in the shared form offers an upgrade to anything but WebSocket.
-pub(crate) fn is_other_upgrade(head: &Parts) -> bool {
+pub(crate) fn is_other_upgrade(head: &Head) -> bool {
     head.headers.get(UPGRADE).is_some_and(|it| !it.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// The `grpc-status` in headers or trailers. Codes that gRPC does not define count as `UNKNOWN`.
-pub(crate) fn grpc_status(headers: &HeaderMap) -> Option<u8> {
-    let code = headers.get(GRPC_STATUS)?.to_str().ok().and_then(|code| code.parse().ok());
-    Some(code.filter(|code| *code <= 16).unwrap_or(2))
+/// The `grpc-status` of a response without a body.
+pub(crate) fn grpc_status(headers: &Headers) -> Option<u8> {
+    headers.get(GRPC_STATUS).map(grpc_code)
+}
+
+/// The same for trailers.
+pub(crate) fn grpc_status_of_trailers(trailers: &HeaderMap) -> Option<u8> {
+    trailers.get(GRPC_STATUS).map(|status| grpc_code(status.into()))
+}
+
+/// Codes that gRPC does not define count as `UNKNOWN`.
+fn grpc_code(status: Value<'_>) -> u8 {
+    let code = status.to_str().and_then(|code| code.parse().ok());
+    code.filter(|code| *code <= 16).unwrap_or(2)
 }
 
 /// `uri` with another path and the same query.
@@ -302,8 +325,8 @@ pub(crate) fn with_query(uri: &Uri, query: &str) -> Result<Uri, Failure> {
 }
 
 /// The elements of a comma-separated header.
-fn tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> + use<'a> {
-    let lines = headers.get_all(name).into_iter().map(|line| line.to_str().unwrap_or("?"));
+fn tokens<'a>(headers: &'a Headers, name: &HeaderName) -> impl Iterator<Item = &'a str> {
+    let lines = headers.get_all(name).map(|line| line.to_str().unwrap_or("?"));
     lines.flat_map(|line| line.split(',')).map(str::trim).filter(|token| !token.is_empty())
 }
 
@@ -317,10 +340,10 @@ mod tests {
         if let Err(failure) = accept(&mut head, &client()) {
             return failure.describe().0.as_str().to_owned();
         }
-        assert_eq!(head.headers.remove(REQUEST_ID).unwrap().len(), 36);
-        assert_eq!(head.headers.remove(FORWARDED_PROTO).unwrap(), "http");
+        assert_eq!(head.headers.take(&REQUEST_ID).unwrap().len(), 36);
+        assert_eq!(head.headers.take(&FORWARDED_PROTO).unwrap(), "http");
         let mut lines: Vec<_> =
-            head.headers.iter().map(|(name, it)| format!(" {name}={}", it.to_str().unwrap())).collect();
+            head.headers.to_map().iter().map(|(name, it)| format!(" {name}={}", it.to_str().unwrap())).collect();
         lines.sort();
         format!("{}{}", head.uri, lines.concat())
     }
@@ -362,7 +385,7 @@ mod tests {
         request.version = Version::HTTP_2;
         let (mut lowered, mut request) = (Cow::Borrowed(&request), Cow::Borrowed(&request));
         for_hop(&mut lowered, Hop::Http1, false).unwrap();
-        assert_eq!(lowered.headers[COOKIE], "a=1; b=2");
+        assert_eq!(lowered.headers.get(COOKIE).unwrap(), "a=1; b=2");
         for_hop(&mut request, Hop::Http2, false).unwrap();
         assert_eq!((request.uri.to_string().as_str(), request.headers.get(HOST)), ("http://x:1/a", None));
     }

@@ -28,8 +28,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use hyper::http::request::Parts;
-use hyper::{Request, Response};
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
 use parking_lot::Mutex;
@@ -39,6 +37,7 @@ use super::exchange::Exchange;
 use super::message::Hop;
 use super::request_body::RequestBody;
 use super::response::BodyError;
+use crate::head::{Head, Response};
 use crate::io::memory;
 use crate::io::stream::Stream;
 pub(crate) use delivery::Delivery;
@@ -255,16 +254,15 @@ impl Connection {
     /// Sends a request of `exchange` and waits for the response head.
     pub(crate) async fn send(
         &mut self,
-        head: Cow<'_, Parts>,
+        head: Cow<'_, Head>,
         body: RequestBody,
         exchange: &Exchange,
     ) -> Result<Response<UpstreamBody>, SendError> {
         Ok(match &mut self.kind {
             Kind::Http1(http1) => http1.send((&head, body), exchange, self.is_reused).await?.map(UpstreamBody::Http1),
-            Kind::Http2(http2) => {
-                let request = Request::from_parts(head.into_owned(), body);
-                Box::pin(http2.send(request, exchange, self.is_reused)).await?.map(UpstreamBody::Http2)
-            }
+            Kind::Http2(http2) => Box::pin(http2.send((head.into_owned(), body), exchange, self.is_reused))
+                .await?
+                .map(UpstreamBody::Http2),
         })
     }
 

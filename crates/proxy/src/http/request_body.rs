@@ -301,7 +301,7 @@ mod tests {
     /// The body `abcdef` with one trailer, pending before each frame whose bit is set in `pauses`.
     fn replay(pauses: u8, limit: usize) -> Replay<Scripted> {
         let data = ["ab", "c", "def"].map(|it| Frame::data(Bytes::from(it)));
-        let frames = data.into_iter().chain([Frame::trailers(head("GET /\nx: 1").headers)]).enumerate();
+        let frames = data.into_iter().chain([Frame::trailers(head("GET /\nx: 1").headers.into_map())]).enumerate();
         let script =
             frames.flat_map(|(at, frame)| (pauses >> at & 1 == 1).then_some(None).into_iter().chain([Some(frame)]));
         let exchange = Exchange::begin(head("POST /"), Arc::new(client()), RequestPolicy::default());

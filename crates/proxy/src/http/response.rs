@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderValue, UPGRADE, WWW_AUTHENTICATE};
-use hyper::{HeaderMap, Response, StatusCode, Version};
+use hyper::{HeaderMap, StatusCode, Version};
 use parking_lot::Mutex;
 
 use super::exchange::{Exchange, Interrupt};
@@ -15,6 +15,7 @@ use super::failure::Failure;
 use super::message;
 use super::pool::{Connection, UpstreamBody};
 use super::server::Tunnel;
+use crate::head::{Headers, Response, Value};
 use crate::io::holders::Holder;
 
 /// Why a body broke off.
@@ -76,21 +77,21 @@ struct Unprocessed;
 pub(crate) fn local_reply(exchange: Arc<Exchange>, failure: Failure) -> Response<ResponseBody> {
     let failure = exchange.fail(failure);
     failure.log(&exchange);
-    let mut response = Response::new(None);
+    let mut response = Response::new(StatusCode::OK, None);
     if failure == Failure::Refused && exchange.head.version == Version::HTTP_2 {
-        response.extensions_mut().insert(Unprocessed);
+        response.head.extensions.insert(Unprocessed);
     }
     if message::is_grpc(&exchange.head.headers) {
-        *response.headers_mut() = grpc_trailers(failure);
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        response.head.headers = grpc_trailers(failure).into();
+        response.head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     } else {
-        *response.status_mut() = failure.describe().0;
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-        *response.body_mut() = Some(Bytes::from(failure.to_string()));
+        response.head.status = failure.describe().0;
+        response.head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        response.body = Some(Bytes::from(failure.to_string()));
         if matches!(failure, Failure::Unauthenticated(_)) {
             // RFC 6750, section 3.1.
             let challenge = if failure == Failure::NO_TOKEN { "Bearer" } else { r#"Bearer error="invalid_token""# };
-            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+            response.head.headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
         }
     }
     local(exchange, response)
@@ -98,7 +99,7 @@ pub(crate) fn local_reply(exchange: Arc<Exchange>, failure: Failure) -> Response
 
 /// `response`, or `REFUSED_STREAM` if the server refused an HTTP/2 client's request, so that the client can repeat it.
 pub(crate) fn or_refuse(response: Response<ResponseBody>) -> Result<Response<ResponseBody>, h2::Error> {
-    match response.extensions().get() {
+    match response.head.extensions.get() {
         Some(Unprocessed) => Err(h2::Reason::REFUSED_STREAM.into()),
         None => Ok(response),
     }
@@ -106,10 +107,10 @@ pub(crate) fn or_refuse(response: Response<ResponseBody>) -> Result<Response<Res
 
 /// A response that the proxy makes itself.
 pub(crate) fn local(exchange: Arc<Exchange>, response: Response<Option<Bytes>>) -> Response<ResponseBody> {
-    observe(&exchange, response.status(), response.headers());
+    observe(&exchange, response.head.status, &response.head.headers);
     exchange.outcome().is_complete = true;
     // The HTTP/2 server would send the body of a response to HEAD.
-    let has_body = exchange.head.method != hyper::Method::HEAD && super::http1::allows_body(response.status());
+    let has_body = exchange.head.method != hyper::Method::HEAD && super::http1::allows_body(response.head.status);
     response.map(|content| ResponseBody {
         content: Content::Local(content.filter(|_| has_body)),
         exchange,
@@ -124,13 +125,13 @@ pub(crate) async fn proxied(
     interrupt: Interrupt,
     held: Held,
 ) -> Response<ResponseBody> {
-    let (mut head, incoming) = response.into_parts();
-    head.version = Version::HTTP_11;
-    let upgrade = (head.status == StatusCode::SWITCHING_PROTOCOLS).then(|| head.headers.get(UPGRADE).cloned());
+    let Response { mut head, body: incoming } = response;
+    let upgrade =
+        (head.status == StatusCode::SWITCHING_PROTOCOLS).then(|| head.headers.get(UPGRADE).map(Value::to_header_value));
     message::remove_hop_by_hop(&mut head.headers);
     exchange.outcome().upstream_time = Some(exchange.began.elapsed());
     if let Some(protocol) = upgrade {
-        let Some(offered) = exchange.head.headers.get(UPGRADE).cloned() else {
+        let Some(offered) = exchange.head.headers.get(UPGRADE).map(Value::to_header_value) else {
             return local_reply(exchange, Failure::BadResponse("it is a 101, but the request offered no upgrade"));
         };
         drop(incoming);
@@ -138,7 +139,7 @@ pub(crate) async fn proxied(
         message::mark_upgrade(&mut head.headers, protocol.unwrap_or(offered));
         let tunnel = Tunnel { server, exchange: Arc::clone(&exchange), _held: held };
         *exchange.client.activity.tunnel.lock() = Some(Box::new(tunnel));
-        return local(exchange, Response::from_parts(head, None));
+        return local(exchange, Response { head, body: None });
     }
     observe(&exchange, head.status, &head.headers);
     let is_empty = incoming.is_end_stream();
@@ -154,14 +155,14 @@ pub(crate) async fn proxied(
     if is_empty {
         body.finish();
     }
-    Response::from_parts(head, body)
+    Response { head, body }
 }
 
 /// Drops the response of an attempt that is retried. Its connection is reused if the body has already arrived.
 pub(crate) fn discard(response: Response<UpstreamBody>, connection: Connection) {
     /// An error page has few frames.
     const FRAMES_MAX: usize = 8;
-    let (mut body, cx) = (response.into_body(), &mut Context::from_waker(Waker::noop()));
+    let (mut body, cx) = (response.body, &mut Context::from_waker(Waker::noop()));
     for _ in 0..FRAMES_MAX {
         if matches!(Pin::new(&mut body).poll_frame(cx), Poll::Ready(None)) {
             return connection.recycle();
@@ -170,17 +171,17 @@ pub(crate) fn discard(response: Response<UpstreamBody>, connection: Connection) 
 }
 
 /// Applies the edits that filters have left in `exchange` for its response.
-pub(crate) fn apply_edits(headers: &mut HeaderMap, exchange: &Exchange) {
+pub(crate) fn apply_edits(headers: &mut Headers, exchange: &Exchange) {
     for (action, name, value) in std::mem::take(&mut exchange.outcome().response_edits) {
         match (action, headers.contains_key(&name)) {
             (HeaderAction::AddIfAbsent, true) | (HeaderAction::SetIfPresent, false) => {}
-            (HeaderAction::Append, _) => _ = headers.append(name, value),
-            _ => _ = headers.insert(name, value),
+            (HeaderAction::Append, _) => headers.append(name, value),
+            _ => headers.insert(name, value),
         }
     }
 }
 
-fn observe(exchange: &Exchange, status: StatusCode, headers: &HeaderMap) {
+fn observe(exchange: &Exchange, status: StatusCode, headers: &Headers) {
     exchange.moved(0, 0);
     let mut outcome = exchange.outcome();
     outcome.status = status.as_u16();
@@ -190,9 +191,9 @@ fn observe(exchange: &Exchange, status: StatusCode, headers: &HeaderMap) {
 
 fn grpc_trailers(failure: Failure) -> HeaderMap {
     let mut trailers = HeaderMap::new();
-    trailers.insert("grpc-status", u16::from(failure.grpc_status()).into());
+    trailers.insert(message::GRPC_STATUS, u16::from(failure.grpc_status()).into());
     if let Ok(message) = HeaderValue::try_from(failure.to_string()) {
-        trailers.insert("grpc-message", message);
+        trailers.insert(message::GRPC_MESSAGE, message);
     }
     trailers
 }
@@ -308,7 +309,7 @@ impl Body for ResponseBody {
         let Some(frame) = frame else { return Poll::Ready(None) };
         this.exchange.moved(0, frame.data_ref().map_or(0, Bytes::len));
         if let Some(trailers) = frame.trailers_ref() {
-            this.exchange.outcome().grpc_status = message::grpc_status(trailers);
+            this.exchange.outcome().grpc_status = message::grpc_status_of_trailers(trailers);
         }
         Poll::Ready(Some(Ok(frame)))
     }

@@ -17,8 +17,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{Fuse, OptionFuture};
-use hyper::Response;
-use hyper::http::request::Parts;
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
 use tokio::time::{Sleep, sleep, timeout};
@@ -26,6 +24,7 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::exchange::{Client, Exchange};
 use super::failure::Failure;
 use super::response::{Held, ResponseBody};
+use crate::head::{Head, Response};
 use crate::io::copy::{self, End, Traffic};
 use crate::io::socket;
 use crate::io::stream::Stream;
@@ -53,7 +52,7 @@ pub(crate) type Responding = Boxed<'static, Result<Response<ResponseBody>, h2::E
 /// Responds to the requests of one connection.
 pub(crate) trait Handler: Send + Sync {
     /// Responds to one request.
-    fn handle(self: Arc<Self>, head: Parts, body: Incoming, client: Arc<Client>) -> Responding;
+    fn handle(self: Arc<Self>, head: Head, body: Incoming, client: Arc<Client>) -> Responding;
 }
 
 /// The server side of one connection.

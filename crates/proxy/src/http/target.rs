@@ -4,7 +4,8 @@
 //! intentions and an HTTP/1.1 next hop get the original. HTTP/2 can carry only the encoded form.
 
 use hyper::http::Extensions;
-use hyper::http::request::Parts;
+
+use crate::head::Head;
 
 /// The path and the query of a request, each encoded and as received.
 #[derive(Clone, Debug)]
@@ -41,12 +42,12 @@ pub(super) fn encode(target: &[u8]) -> Option<(Vec<u8>, Original)> {
 }
 
 /// The path as the next hop gets it.
-pub(crate) fn path(head: &Parts) -> &[u8] {
+pub(crate) fn path(head: &Head) -> &[u8] {
     restored(head.uri.path(), &head.extensions, |it| &it.path)
 }
 
 /// The query as the next hop gets it.
-pub(crate) fn query(head: &Parts) -> Option<&[u8]> {
+pub(crate) fn query(head: &Head) -> Option<&[u8]> {
     Some(restored(head.uri.query()?, &head.extensions, |it| &it.query))
 }
 

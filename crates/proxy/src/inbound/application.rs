@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Response;
-use hyper::http::request::Parts;
 use lictor_proxy_config::Protocol;
 use lictor_runtime::Tasks;
 use tokio::time::timeout;
@@ -13,6 +11,7 @@ use super::addresses::{ApplicationAddresses, Reach};
 use super::failures::InboundCall;
 use super::listener::Inbound;
 use super::terminating::External;
+use crate::head::{Head, Response};
 use crate::http::exchange::{Client, Exchange};
 use crate::http::failure::Failure;
 use crate::http::message::Hop;
@@ -56,7 +55,7 @@ impl Application {
     pub(super) async fn respond(
         &self,
         exchange: Arc<Exchange>,
-        edited: Option<&Parts>,
+        edited: Option<&Head>,
         body: Incoming,
         protocol: Protocol,
         connect_timeout: Duration,

@@ -4,12 +4,13 @@ use std::fmt::Write as _;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::{BASE64, HEXLOWER};
-use hyper::header::{HeaderMap, HeaderValue};
+use hyper::header::HeaderValue;
 use lictor_identity::SpiffeId;
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
+use crate::head::{Headers, Value};
 use crate::http::alias;
 use crate::http::message::{CLIENT_CERT, Principal};
 
@@ -87,13 +88,12 @@ pub(super) fn first_uri(header: &HeaderValue) -> Option<&str> {
 }
 
 /// Appends `element` to the header, or removes the header if there is none. The last element is always ours.
-pub(crate) fn forward(headers: &mut HeaderMap, element: Option<&HeaderValue>) {
+pub(crate) fn forward(headers: &mut Headers, element: Option<&HeaderValue>) {
     alias::remove(headers, &CLIENT_CERT);
-    let Some(element) = element else { return drop(headers.remove(CLIENT_CERT)) };
+    let Some(element) = element else { return headers.remove(CLIENT_CERT) };
     // An open quote or an escape would swallow our element.
     let is_closed = |line: &&[u8]| line.iter().filter(|it| **it == b'"').count() % 2 == 0 && !line.contains(&b'\\');
-    let mut lines: Vec<&[u8]> =
-        headers.get_all(CLIENT_CERT).iter().map(HeaderValue::as_bytes).filter(is_closed).collect();
+    let mut lines: Vec<&[u8]> = headers.get_all(&CLIENT_CERT).map(Value::as_bytes).filter(is_closed).collect();
     let joined = (!lines.is_empty()).then(|| {
         lines.push(element.as_bytes());
         HeaderValue::try_from(lines.join(&b','))
@@ -134,7 +134,7 @@ mod tests {
         ] {
             let mut headers = head(&format!("GET /{sent}")).headers;
             forward(&mut headers, element);
-            let lines: Vec<_> = headers.get_all(CLIENT_CERT).iter().map(|it| it.to_str().unwrap()).collect();
+            let lines: Vec<_> = headers.get_all(&CLIENT_CERT).map(|it| it.to_str().unwrap()).collect();
             assert_eq!(lines, expected.as_slice());
         }
     }

@@ -6,6 +6,7 @@ use lictor_types::intention::IntentionPermission;
 use serde_json::Value;
 
 use super::normalize::{self, Verdict};
+use crate::head::Head;
 use crate::http::matcher::Matcher;
 use crate::http::message;
 use crate::jwt;
@@ -13,12 +14,13 @@ use crate::jwt;
 /// If `head` meets a route's conditions, the length of the part of its path that a prefix rewrite replaces.
 pub fn match_route(conditions: &Match, head: &Parts) -> Option<usize> {
     let matcher = Matcher::of_route(conditions).ok()?;
-    matcher.matches(head).then(|| matcher.matched_length(head.uri.path()))
+    matcher.matches(&head.clone().into()).then(|| matcher.matched_length(head.uri.path()))
 }
 
 /// Whether `head` has a token where the `jwt-provider` entry `provider` expects one.
 #[doc(hidden)]
 pub fn has_token(provider: &Value, head: &Parts) -> bool {
+    let head = &Head::from(head.clone());
     jwt::locations(provider).is_ok_and(|locations| locations.iter().any(|location| !location.tokens(head).is_empty()))
 }
 
@@ -30,6 +32,14 @@ pub fn match_permission<'a>(
     permissions: &'a [IntentionPermission],
     normalization: Normalization,
     head: &mut Parts,
+) -> Result<Option<&'a IntentionPermission>, String> {
+    Head::edit(head, |head| first_permission(permissions, normalization, head))
+}
+
+fn first_permission<'a>(
+    permissions: &'a [IntentionPermission],
+    normalization: Normalization,
+    head: &mut Head,
 ) -> Result<Option<&'a IntentionPermission>, String> {
     if !permissions.is_empty() {
         message::restrict(head, &[]).map_err(|failure| failure.to_string())?;

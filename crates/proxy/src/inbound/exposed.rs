@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::pending;
-use hyper::Response;
+use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::http::request::Parts;
 use lictor_proxy_config::{ChecksPlan, ExposedPath, Protocol};
 use lictor_runtime::{AcceptFailures, Tasks};
 use tokio::net::TcpListener;
@@ -22,6 +21,7 @@ use super::application::Application;
 use super::client_cert;
 use super::intention::{Intentions, Rules};
 use super::listener::Inbound;
+use crate::head::{Head, Response};
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::failure::Failure;
 use crate::http::message::Refused;
@@ -180,7 +180,7 @@ async fn listen(address: SocketAddr) -> TcpListener {
 }
 
 impl Handler for PathHandler {
-    fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+    fn handle(self: Arc<Self>, mut head: Head, body: Incoming, client: Arc<Client>) -> Responding {
         let rules = self.intentions.clone().current().unwrap_or_default();
         let accepted = message::accept(&mut head, &client).and_then(|()| message::restrict(&mut head, &[]));
         let accepted = accepted.and(if head.uri.path() == self.path { Ok(()) } else { Err(Failure::NoRoute) });
@@ -199,13 +199,13 @@ impl Handler for PathHandler {
 }
 
 impl Handler for Metrics {
-    fn handle(self: Arc<Self>, head: Parts, _: Incoming, client: Arc<Client>) -> Responding {
+    fn handle(self: Arc<Self>, head: Head, _: Incoming, client: Arc<Client>) -> Responding {
         let exchange = Exchange::begin(head, client, RequestPolicy::default());
         let response = if let Some(Refused(failure)) = exchange.head.extensions.get().copied() {
             response::local_reply(exchange, failure)
         } else if exchange.head.uri.path() == "/metrics" {
-            let mut response = Response::new(Some(self.render().into()));
-            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
+            let mut response = Response::new(StatusCode::OK, Some(self.render().into()));
+            response.head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
             response::local(exchange, response)
         } else {
             response::local_reply(exchange, Failure::NoRoute)

@@ -3,11 +3,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use hyper::Response;
-use hyper::http::request::Parts;
 use lictor_proxy_config::guards::{AUTHORIZER_NEEDS_HTTP, Guards};
 use lictor_runtime::transport::Boxed;
 
+use crate::head::{Head, Response};
 use crate::http::exchange::Exchange;
 use crate::http::response::ResponseBody;
 use crate::http::server::Incoming;
@@ -23,7 +22,7 @@ pub(crate) trait Guard: Send + Sync {
     fn on_request<'a>(
         &'a self,
         exchange: &'a Arc<Exchange>,
-        head: &'a mut Cow<'_, Parts>,
+        head: &'a mut Cow<'_, Head>,
         body: &'a mut Incoming,
     ) -> Boxed<'a, Result<(), Response<ResponseBody>>>;
 }

@@ -4,8 +4,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use hyper::header::{CONNECTION, HeaderValue, LOCATION};
-use hyper::http::request::Parts;
-use hyper::{Response, StatusCode, Version};
+use hyper::{StatusCode, Version};
 use lictor_identity::SpiffeId;
 use lictor_proxy_config::InboundSettings;
 use rustls::pki_types::CertificateDer;
@@ -18,6 +17,7 @@ use super::failures::edge_of;
 use super::guard::Guarding;
 use super::intention::{Access, Intentions, PeerCall, Rules};
 use super::normalize::{self, Verdict};
+use crate::head::{Head, Response};
 use crate::http::exchange::{Client, Exchange, Reauthorize, RequestPolicy, Timeouts};
 use crate::http::failure::Failure;
 use crate::http::message::{self, Hop, Principal};
@@ -52,7 +52,7 @@ enum Decision {
 
 /// A normalized request, with the rules that decide on it.
 struct Received {
-    head: Parts,
+    head: Head,
     client: Arc<Client>,
     rules: Arc<Rules>,
     updates: watch::Receiver<Arc<dyn Reauthorize>>,
@@ -84,7 +84,7 @@ impl Authorizer {
     }
 
     /// Records who calls, and passes that on to the application.
-    fn identify(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<(), Failure> {
+    fn identify(&self, head: &mut Head, client: &Client, rules: &Rules) -> Result<(), Failure> {
         let mut element = self.own_element(rules);
         let of_gateway;
 
@@ -93,7 +93,7 @@ impl Authorizer {
                 Some(caller @ SpiffeId::Service { .. }) => Some(caller.clone()),
                 // Our mesh gateway, which has verified the caller and replaced the header.
                 _ => {
-                    of_gateway = match head.headers.remove(message::CLIENT_CERT) {
+                    of_gateway = match head.headers.take(&message::CLIENT_CERT) {
                         Some(complete) if rules.has_short_client_cert => client_cert::shortened(&complete),
                         complete => complete,
                     };
@@ -110,7 +110,7 @@ impl Authorizer {
 
     /// Whose intentions decide on a request.
     #[inline]
-    fn caller<'a>(&self, head: &'a Parts, client: &'a Client) -> Option<&'a SpiffeId> {
+    fn caller<'a>(&self, head: &'a Head, client: &'a Client) -> Option<&'a SpiffeId> {
         match self.intentions.peer {
             None => client.identity.as_ref(),
             Some(_) => head.extensions.get::<PeerCall>().map(|call| &call.caller),
@@ -118,7 +118,7 @@ impl Authorizer {
     }
 
     /// Normalizes an accepted request.
-    fn normalize(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<Verdict, Failure> {
+    fn normalize(&self, head: &mut Head, client: &Client, rules: &Rules) -> Result<Verdict, Failure> {
         let settings = &rules.settings;
         if rules.needs_http {
             message::restrict(head, &[])?;
@@ -141,7 +141,7 @@ impl Authorizer {
         Ok(Verdict::Forward)
     }
 
-    async fn authenticate(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<(), Failure> {
+    async fn authenticate(&self, head: &mut Head, client: &Client, rules: &Rules) -> Result<(), Failure> {
         let Some(caller) = &self.caller(head, client).cloned() else { return Err(Failure::Denied) };
         let fetcher = KeyFetcher { resolver: None, tasks: self.application.tasks.clone() };
 
@@ -154,7 +154,7 @@ impl Authorizer {
 
     /// Applies the intentions, and then the memory guard.
     #[inline]
-    fn authorize(&self, head: &Parts, client: &Client, rules: &Rules) -> Result<Access, Failure> {
+    fn authorize(&self, head: &Head, client: &Client, rules: &Rules) -> Result<Access, Failure> {
         let Some(access) = self.caller(head, client).and_then(|caller| rules.authorize_request(caller, head)) else {
             tracing::debug!(service = rules.destination, caller = %client.remote, method = %head.method, "inbound request denied");
             let error = format_args!("intentions deny the {} request", head.method);
@@ -167,7 +167,7 @@ impl Authorizer {
 }
 
 impl Handler for Authorizer {
-    fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+    fn handle(self: Arc<Self>, mut head: Head, body: Incoming, client: Arc<Client>) -> Responding {
         let (rules, updates) = self.intentions.for_request();
 
         let accepted = message::accept(&mut head, &client);
@@ -221,7 +221,7 @@ impl Authorizer {
 
             if is_http1 && self.drain.phase() >= Phase::Leaving {
                 // The caller moves on before the connection closes under its next request.
-                response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
+                response.head.headers.insert_default(CONNECTION, || HeaderValue::from_static("close"));
             }
             response::or_refuse(response)
         })
@@ -293,17 +293,16 @@ impl Authorizer {
         let InboundSettings { protocol, connect_timeout, .. } = rules.settings;
         let mut response =
             self.application.respond(Arc::clone(&exchange), Some(&head), body, protocol, connect_timeout).await;
-        response::apply_edits(response.headers_mut(), &exchange);
+        response::apply_edits(&mut response.head.headers, &exchange);
         response
     }
 }
 
 /// Redirects the client to the normalized path.
 fn redirect(exchange: Arc<Exchange>) -> Response<ResponseBody> {
-    let mut response = Response::new(None);
-    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+    let mut response = Response::new(StatusCode::TEMPORARY_REDIRECT, None);
     if let Ok(path) = HeaderValue::try_from(exchange.head.uri.to_string()) {
-        response.headers_mut().insert(LOCATION, path);
+        response.head.headers.insert(LOCATION, path);
     }
 
     response::local(exchange, response)

@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use hyper::http::request::Parts;
 use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::SpiffeId;
 use lictor_identity::tls::peering::PeerTrust;
@@ -27,6 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::guard::{CompileGuard, Guarding};
+use crate::head::Head;
 use crate::http::exchange::Reauthorize;
 use crate::http::failure::Failure;
 use crate::http::matcher::Matcher;
@@ -179,7 +179,7 @@ impl Rules {
     pub(crate) async fn authenticate(
         &self,
         caller: &SpiffeId,
-        head: &mut Parts,
+        head: &mut Head,
         now: SystemTime,
         fetcher: &KeyFetcher,
     ) -> Result<(), Failure> {
@@ -200,7 +200,7 @@ impl Rules {
     }
 
     /// Authorizes the normalized request `head` of `caller`; `None` denies it.
-    pub(crate) fn authorize_request(&self, caller: &SpiffeId, head: &Parts) -> Option<Access> {
+    pub(crate) fn authorize_request(&self, caller: &SpiffeId, head: &Head) -> Option<Access> {
         let (SpiffeId::Service { service, .. }, true) = (caller, self.are_for(caller)) else { return None };
         let action = match self.decision(service.as_str()).map(|it| &it.effect) {
             None => None,
@@ -229,7 +229,7 @@ impl Rules {
 }
 
 impl Reauthorize for Rules {
-    fn allows(&self, caller: &SpiffeId, head: &Parts) -> bool {
+    fn allows(&self, caller: &SpiffeId, head: &Head) -> bool {
         let allows = |rules: &Self, caller| {
             // Like a TCP connection, another protocol passes only while no rule needs HTTP.
             let escapes_rules = rules.needs_http && message::is_other_upgrade(head);
@@ -273,7 +273,7 @@ impl Decision {
 }
 
 impl Permission {
-    fn action_for(&self, head: &Parts) -> Action {
+    fn action_for(&self, head: &Head) -> Action {
         let is_satisfied = |it: &Requirement| head.extensions.get::<Tokens>().is_some_and(|tokens| tokens.satisfy(it));
         if self.jwt.iter().all(is_satisfied) { self.action } else { Action::Deny }
     }

@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use hyper::http::request::Parts;
 use lictor_proxy_config::{EscapedSlashes, Normalization, Underscores};
 
+use crate::head::{Head, Name};
 use crate::http::failure::Failure;
 use crate::http::message;
 
@@ -17,14 +17,16 @@ pub(super) enum Verdict {
 }
 
 /// Normalizes the path and header names of `head`.
-pub(super) fn request(head: &mut Parts, settings: Normalization) -> Result<Verdict, Failure> {
-    if matches!(settings.underscores, Some(Underscores::Reject | Underscores::Drop)) {
-        let names: Vec<_> = head.headers.keys().filter(|name| name.as_str().contains('_')).cloned().collect();
-        if !names.is_empty() && settings.underscores == Some(Underscores::Reject) {
+pub(super) fn request(head: &mut Head, settings: Normalization) -> Result<Verdict, Failure> {
+    let has_underscore = |name: Name<'_>| name.lowercase().any(|byte| byte == b'_');
+    match settings.underscores {
+        Some(Underscores::Reject) if head.headers.any(has_underscore) => {
             return Err(Failure::BadRequest("header names must not contain underscores"));
         }
-        names.into_iter().for_each(|name| drop(head.headers.remove(name)));
+        Some(Underscores::Drop) => head.headers.remove_if(has_underscore),
+        _ => {}
     }
+
     let (normalized, verdict) = path(head.uri.path(), settings)?;
     if let Cow::Owned(normalized) = normalized {
         head.uri = message::with_path(&head.uri, normalized)?;
@@ -34,7 +36,7 @@ pub(super) fn request(head: &mut Parts, settings: Normalization) -> Result<Verdi
 
 /// Normalizes the path of a request to a gateway. Escaped slashes stay, unless a backend that decodes them would leave
 /// the path that was routed.
-pub(crate) fn at_gateway(head: &mut Parts) -> Result<(), Failure> {
+pub(crate) fn at_gateway(head: &mut Head) -> Result<(), Failure> {
     let (Cow::Owned(normalized), _) = path(head.uri.path(), Normalization::default())? else { return Ok(()) };
     let unescaped = decode(&normalized, |byte| matches!(byte, b'/' | b'\\'))?.replace('\\', "/");
     if without_dot_segments(&unescaped) != unescaped {
@@ -211,7 +213,7 @@ mod tests {
         let with = |underscores| {
             let mut head = head("GET /a/../b?x=/../%61\nx_y: 1\nx-z: 2");
             let verdict = request(&mut head, Normalization { underscores, ..Normalization::default() });
-            verdict.map(|_| (head.uri.to_string(), head.headers.len()))
+            verdict.map(|_| (head.uri.to_string(), head.headers.iter().count()))
         };
         assert_eq!(with(None), Ok(("/b?x=/../%61".into(), 2)));
         assert_eq!(with(Some(Underscores::Drop)).unwrap().1, 1);

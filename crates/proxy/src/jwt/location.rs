@@ -1,10 +1,10 @@
 //! Where a request carries a token.
 
 use hyper::header::{AUTHORIZATION, COOKIE, HeaderName};
-use hyper::http::request::Parts;
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::head::Head;
 use crate::http::failure::Failure;
 use crate::http::{alias, message};
 
@@ -60,10 +60,10 @@ impl Location {
     }
 
     /// Every token in this location. Bytes that are not UTF-8 make a token that is malformed.
-    pub(crate) fn tokens<'a>(&self, head: &'a Parts) -> Vec<&'a str> {
+    pub(crate) fn tokens<'a>(&self, head: &'a Head) -> Vec<&'a str> {
         let values: Vec<&[u8]> = match self {
             Self::Header { name, prefix, .. } => {
-                let lines = head.headers.get_all(name).into_iter();
+                let lines = head.headers.get_all(name);
                 let split = lines.filter_map(|line| line.as_bytes().split_at_checked(prefix.len()));
                 split.filter(|(start, _)| start.eq_ignore_ascii_case(prefix.as_bytes())).map(|it| it.1).collect()
             }
@@ -72,7 +72,7 @@ impl Location {
                 pairs.filter_map(|pair| value_of(name, pair.as_bytes())).collect()
             }
             Self::Cookie(name) => {
-                let lines = head.headers.get_all(COOKIE).into_iter();
+                let lines = head.headers.get_all(&COOKIE);
                 let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
                 pairs.filter_map(|pair| value_of(name, pair.trim_ascii())).collect()
             }
@@ -81,7 +81,7 @@ impl Location {
     }
 
     /// Keeps the token from the application, unless it is in a cookie or in a header that is forwarded.
-    pub(super) fn remove(&self, head: &mut Parts) -> Result<(), Failure> {
+    pub(super) fn remove(&self, head: &mut Head) -> Result<(), Failure> {
         if let Self::Header { name, .. } = self {
             alias::remove(&mut head.headers, name);
         }
@@ -89,7 +89,7 @@ impl Location {
             return Ok(());
         }
         match self {
-            Self::Header { name, is_forwarded: false, .. } => drop(head.headers.remove(name)),
+            Self::Header { name, is_forwarded: false, .. } => head.headers.remove(name),
             Self::Query(name) => {
                 let pairs = head.uri.query().unwrap_or_default().split('&');
                 let others: Vec<_> = pairs.filter(|pair| value_of(name, pair.as_bytes()).is_none()).collect();

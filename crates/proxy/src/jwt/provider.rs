@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use hyper::http::request::Parts;
+use hyper::header::{HeaderName, HeaderValue};
 use lictor_agent_core::jwt::{Claims, Unverified, audiences};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -14,6 +13,7 @@ use serde_json::Value;
 use super::keys::{KeyFetcher, Keys};
 use super::location::{self, Location};
 use super::{MISSING, OTHER_ISSUER, Verified};
+use crate::head::{Head, Headers};
 use crate::http::failure::Failure;
 use crate::http::{alias, message};
 
@@ -99,14 +99,14 @@ impl Provider {
     }
 
     /// Removes the header in which the application expects verified claims, so that no client can forge it.
-    pub(crate) fn remove_payload(&self, headers: &mut HeaderMap) {
+    pub(crate) fn remove_payload(&self, headers: &mut Headers) {
         self.payload_header.iter().for_each(|(name, _)| alias::remove_with(headers, name));
     }
 
     /// Verifies every token in this provider's locations.
     pub(super) async fn verify(
         self: &Arc<Self>,
-        head: &Parts,
+        head: &Head,
         now: SystemTime,
         fetcher: &KeyFetcher,
     ) -> Result<Verified, Failure> {
@@ -148,7 +148,7 @@ impl Provider {
     }
 
     /// Replaces the request's tokens by their `payload`.
-    pub(super) fn forward(&self, payload: &str, head: &mut Parts) -> Result<(), Failure> {
+    pub(super) fn forward(&self, payload: &str, head: &mut Head) -> Result<(), Failure> {
         self.locations.iter().try_for_each(|location| location.remove(head))?;
         if let Some((name, is_padded)) = &self.payload_header {
             let payload = payload.trim_end_matches('=');

@@ -35,7 +35,8 @@ async fn check(providers: &[Arc<Provider>], claims: &[(&str, &str)], request: &s
         return format!("{} {failure}", failure.describe().0.as_u16());
     }
     tokens.forward(&mut head).unwrap();
-    let lines = head.headers.iter().map(|(name, value)| format!("\n{name}: {}", value.to_str().unwrap()));
+    let headers = head.headers.to_map();
+    let lines = headers.iter().map(|(name, value)| format!("\n{name}: {}", value.to_str().unwrap()));
     format!("GET {}{}", head.uri, lines.collect::<String>())
 }
 

@@ -13,7 +13,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::http::request::Parts;
 use lictor_identity::tls::peering::PeerTrust;
 use lictor_identity::{Credentials, PeerError, SpiffeId, Tls, mesh_server_name, peer_spiffe_id};
 use lictor_rpc::blocking_query::QueryWatcher;
@@ -31,6 +30,7 @@ use super::balance::TargetId;
 use super::dials;
 use super::hedge::{Attempt, TRY_LIMIT};
 use super::rejections::{Rejections, Symptom};
+use crate::head::Head;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::message;
 use crate::io::alpn::port_protocol;
@@ -212,7 +212,7 @@ impl Dialer {
     }
 
     /// Begins the exchange of a request, and its span if it is sampled.
-    pub(super) fn begin(&self, mut head: Parts, client: Arc<Client>, policy: RequestPolicy) -> Arc<Exchange> {
+    pub(super) fn begin(&self, mut head: Head, client: Arc<Client>, policy: RequestPolicy) -> Arc<Exchange> {
         let span = self.counters.tracer.start(&mut head.headers, &*client.clock, &*client.rng);
         let exchange = Exchange::begin(head, client, policy);
         if let Some(mut span) = span {

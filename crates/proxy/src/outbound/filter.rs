@@ -28,15 +28,15 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use hyper::StatusCode;
 use hyper::header::RETRY_AFTER;
-use hyper::http::request::Parts;
-use hyper::{HeaderMap, Response, StatusCode};
 use lictor_proxy_config::guards::Authorizer;
 use lictor_route_table::{Filter, RouteKind};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Resolver, Tasks};
 use tokio::time::Instant;
 
+use crate::head::{Head, Headers, Response};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::message;
@@ -166,7 +166,7 @@ impl Filters {
         self.0.iter().try_for_each(|step| match step {
             Step::AddressList(list) if !list.allows(client) => Err(Failure::AddressDenied),
             Step::RateLimit(limit) => {
-                limit.admit("", client, &HeaderMap::new(), Instant::now()).map_err(|_| Failure::RateLimited)
+                limit.admit("", client, &Headers::default(), Instant::now()).map_err(|_| Failure::RateLimited)
             }
             Step::Jwt(_) | Step::BasicAuth(_) | Step::ExternalAuth(_) | Step::Invalid => Err(Failure::InvalidFilter),
             _ => Ok(()),
@@ -215,7 +215,7 @@ impl<'a> Chain<'a> {
     pub(crate) fn on_request<'b>(
         self,
         exchange: &'b Arc<Exchange>,
-        head: &'b mut Cow<'_, Parts>,
+        head: &'b mut Cow<'_, Head>,
         body: &'b mut Incoming,
         backends: Arc<dyn Backends>,
     ) -> Boxed<'b, Result<(), Response<ResponseBody>>>
@@ -232,7 +232,7 @@ impl<'a> Chain<'a> {
     }
 
     /// Changes the request of one attempt, once its instance is chosen.
-    pub(crate) fn on_attempt(self, head: &mut Cow<'_, Parts>, exchange: &Exchange) {
+    pub(crate) fn on_attempt(self, head: &mut Cow<'_, Head>, exchange: &Exchange) {
         for step in self.steps() {
             if let Step::AttemptHeaders(edits) = step {
                 edits.apply_to_request(&mut head.to_mut().headers, exchange);
@@ -241,7 +241,7 @@ impl<'a> Chain<'a> {
     }
 
     /// Changes a response, whether the backend or the proxy has made it.
-    pub(crate) fn on_response(self, headers: &mut HeaderMap, exchange: &Exchange) {
+    pub(crate) fn on_response(self, headers: &mut Headers, exchange: &Exchange) {
         for step in self.steps() {
             match step {
                 Step::ResponseHeaders(edits) => edits.apply(headers, exchange),
@@ -259,7 +259,7 @@ impl<'a> Chain<'a> {
     async fn run(
         self,
         exchange: &Arc<Exchange>,
-        head: &mut Cow<'_, Parts>,
+        head: &mut Cow<'_, Head>,
         body: &mut Incoming,
         backends: &Arc<dyn Backends>,
     ) -> Result<(), Stop> {
@@ -312,14 +312,12 @@ async fn until_interrupted(exchange: &Arc<Exchange>, check: Boxed<'_, Result<(),
 
 fn too_many_requests(exchange: &Arc<Exchange>, retry_after_seconds: u64) -> Stop {
     let mut response = response::local_reply(Arc::clone(exchange), Failure::RateLimited);
-    response.headers_mut().insert(RETRY_AFTER, retry_after_seconds.into());
+    response.head.headers.insert(RETRY_AFTER, retry_after_seconds.into());
     Stop::Response(Box::new(response))
 }
 
 fn empty_response(status: StatusCode) -> Response<Option<bytes::Bytes>> {
-    let mut response = Response::new(None);
-    *response.status_mut() = status;
-    response
+    Response::new(status, None)
 }
 
 /// Takes the body, to put a wrapped one in its place.

@@ -4,9 +4,7 @@ mod attempt;
 
 use std::sync::Arc;
 
-use hyper::Response;
 use hyper::header::SET_COOKIE;
-use hyper::http::request::Parts;
 use lictor_proxy_config::{HashPolicy, Protocol};
 use tokio::time::{Instant, sleep};
 
@@ -19,6 +17,7 @@ use super::limits::Permit;
 use super::retry::{self, AttemptResult, InFlight, RetryBudget, RetryPolicy};
 use super::upstream::CompiledPlan;
 use super::{hash, peer_failover};
+use crate::head::{Head, Response};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::message::Hop;
@@ -37,7 +36,7 @@ const RETRY_BODY_MAX: usize = 1024 * 1024;
 pub(super) struct Request<'a> {
     pub(super) exchange: &'a Arc<Exchange>,
     /// The head after the filters.
-    pub(super) head: &'a Parts,
+    pub(super) head: &'a Head,
     /// What the backend speaks.
     pub(super) protocol: Protocol,
     pub(super) retry: Option<&'a RetryPolicy>,
@@ -136,7 +135,7 @@ impl<'a> Request<'a> {
         };
 
         for cookie in cookies {
-            response.headers_mut().append(SET_COOKIE, cookie);
+            response.head.headers.append(SET_COOKIE, cookie);
         }
         response
     }
@@ -152,7 +151,7 @@ impl<'a> Request<'a> {
             && let Some(Transit::Terminated { secret, .. }) = &outbound.transit
             && may_move
         {
-            peer_failover::hand_back(response.headers_mut(), failure, secret);
+            peer_failover::hand_back(&mut response.head.headers, failure, secret);
         }
 
         response
@@ -286,7 +285,7 @@ impl Forward<'_> {
 /// The result of an attempt, as retry policies see it.
 fn outcome_of(result: &Result<UpstreamResponse, AttemptError>) -> AttemptResult<'_> {
     match result {
-        Ok(UpstreamResponse { response, .. }) => AttemptResult::Response(response.status(), response.headers()),
+        Ok(UpstreamResponse { response, .. }) => AttemptResult::Response(response.head.status, &response.head.headers),
         Err(AttemptError::Connect) => AttemptResult::ConnectFailure,
         Err(AttemptError::Send(SendErrorKind::Unprocessed)) => AttemptResult::Refused,
         Err(AttemptError::Send(_) | AttemptError::Lost { .. } | AttemptError::Timeout) => AttemptResult::Reset,

@@ -1,16 +1,16 @@
 //! The request hash for `ring_hash` and `maglev`, computed as Envoy computes it.
 
 use hyper::header::{COOKIE, HeaderValue};
-use hyper::http::request::Parts;
 use lictor_proxy_config::{HashInput, HashPolicy};
 use xxhash_rust::xxh64::xxh64;
 
+use crate::head::{Head, Value};
 use crate::http::exchange::Client;
 use crate::http::matcher::query_parameter;
 use crate::request_field::Field;
 
 /// The hash of a request, if any policy yields one, and the `Set-Cookie` values of generated cookies.
-pub(super) fn of_request(policies: &[HashPolicy], head: &Parts, client: &Client) -> (Option<u64>, Vec<HeaderValue>) {
+pub(super) fn of_request(policies: &[HashPolicy], head: &Head, client: &Client) -> (Option<u64>, Vec<HeaderValue>) {
     let (mut combined, mut cookies) = (None::<u64>, Vec::new());
     let hash = |text: &str| xxh64(text.as_bytes(), 0);
     for HashPolicy { input, is_terminal } in policies {
@@ -49,8 +49,8 @@ pub(super) fn of_address(address: &str) -> u64 {
 }
 
 /// The value of a cookie, unless it is empty.
-pub(super) fn cookie<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
-    let lines = head.headers.get_all(COOKIE).into_iter().filter_map(|line| line.to_str().ok());
+pub(super) fn cookie<'a>(head: &'a Head, name: &str) -> Option<&'a str> {
+    let lines = head.headers.get_all(&COOKIE).filter_map(Value::to_str);
     let mut pairs = lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.trim_start().split_once('='));
     let (_, value) = pairs.find(|(key, _)| *key == name)?;
     let value = value.strip_prefix('"').and_then(|it| it.strip_suffix('"')).unwrap_or(value);

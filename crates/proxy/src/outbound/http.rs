@@ -4,8 +4,6 @@ use std::borrow::Cow;
 use std::future::ready;
 use std::sync::Arc;
 
-use hyper::Response;
-use hyper::http::request::Parts;
 use lictor_proxy_config::Protocol;
 use lictor_runtime::transport::Boxed;
 
@@ -14,6 +12,7 @@ use super::filter::{Backends, NO_FILTERS};
 use super::forward::{Next, Request};
 use super::route::Candidate;
 use super::upstream::CompiledPlan;
+use crate::head::{Head, Response};
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::failure::Failure;
 use crate::http::message::{self, CLIENT_CERT};
@@ -25,7 +24,7 @@ use crate::io::memory;
 pub(crate) struct NoBackends;
 
 /// Validates a request of the application, and brings it into the shared form.
-pub(super) fn admit(head: &mut Parts, client: &Client) -> Result<(), Failure> {
+pub(super) fn admit(head: &mut Head, client: &Client) -> Result<(), Failure> {
     message::accept(head, client)?;
 
     // Only a receiving proxy may state a caller's identity.
@@ -35,7 +34,7 @@ pub(super) fn admit(head: &mut Parts, client: &Client) -> Result<(), Failure> {
 }
 
 impl Handler for OutboundConnection {
-    fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+    fn handle(self: Arc<Self>, mut head: Head, body: Incoming, client: Arc<Client>) -> Responding {
         let plan = self.upstream.plan();
         let routed = admit(&mut head, &client).and_then(|()| plan.router.find(&head).ok_or(Failure::NoRoute));
         // A mesh gateway is the receiving proxy of the caller's TLS session.
@@ -107,7 +106,7 @@ impl OutboundConnection {
         let mut response = request.forward(Next::Upstream(self, plan, name), body).await;
 
         if let Some(filters) = filters {
-            filters.on_response(response.headers_mut(), exchange);
+            filters.on_response(&mut response.head.headers, exchange);
         }
         response
     }

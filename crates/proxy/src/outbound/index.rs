@@ -11,10 +11,10 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use hyper::http::request::Parts;
 use lictor_route_table::RouteKind;
 
 use super::route::Candidate;
+use crate::head::Head;
 use crate::http::target;
 
 /// The candidates of one hostname or one router.
@@ -62,7 +62,7 @@ impl Index {
     }
 
     /// The offset in [`Self::candidates`] of the first one that `head` matches.
-    pub(super) fn find(&self, head: &Parts) -> Option<usize> {
+    pub(super) fn find(&self, head: &Head) -> Option<usize> {
         if let [only] = &self.candidates[..] {
             return only.matcher().matches(head).then_some(0);
         }

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
-use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 
+use crate::head::Headers;
 use crate::http::failure::Failure;
 use crate::http::pool::Link;
 use crate::io::stream::Stream;
@@ -36,7 +36,7 @@ pub(crate) fn session_secret(stream: &Stream) -> Option<Arc<str>> {
 }
 
 /// Marks a gateway's own response, if `failure` is that no instance was reached.
-pub(super) fn hand_back(headers: &mut HeaderMap, failure: Failure, secret: &str) {
+pub(super) fn hand_back(headers: &mut Headers, failure: Failure, secret: &str) {
     let cause = match failure {
         Failure::NoInstance => EMPTY,
         Failure::Connect => UNREACHABLE,
@@ -49,8 +49,8 @@ pub(super) fn hand_back(headers: &mut HeaderMap, failure: Failure, secret: &str)
 }
 
 /// Removes the mark from a response that has arrived on `link`, and returns it if the gateway has set it.
-pub(super) fn take_hand_back(headers: &mut HeaderMap, link: &Link) -> Option<HandBack> {
-    let value = headers.remove(UNPROCESSED)?;
+pub(super) fn take_hand_back(headers: &mut Headers, link: &Link) -> Option<HandBack> {
+    let value = headers.take(&UNPROCESSED)?;
     let (cause, secret) = value.to_str().ok()?.split_once(' ')?;
     if *secret != *link.with_stream(session_secret)? {
         return None;

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::header::{CONNECTION, HeaderValue};
-use hyper::http::request::Parts;
 use hyper::{StatusCode, Version};
 use lictor_proxy_config::UpstreamPlan;
 use tokio::net::TcpStream;
@@ -21,6 +20,7 @@ use super::balance::{Endpoint, Target};
 use super::connection::{Caller, OutboundConnection};
 use super::connector::Connected;
 use super::upstream::Upstream;
+use crate::head::Head;
 use crate::http::detect::{Detected, detect};
 use crate::http::exchange::Client;
 use crate::http::server::{Handler, Incoming, Responding};
@@ -150,7 +150,7 @@ impl Provisional {
 }
 
 impl Handler for Provisional {
-    fn handle(self: Arc<Self>, head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+    fn handle(self: Arc<Self>, head: Head, body: Incoming, client: Arc<Client>) -> Responding {
         if !self.routed.upstream.is_loaded() {
             if self.routed.selection.as_ref().is_some_and(|it| it.lock().refresh()) {
                 self.follow_selection();
@@ -165,8 +165,8 @@ impl Handler for Provisional {
         }
         Box::pin(async move {
             let mut response = responding.await?;
-            if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            if response.head.status != StatusCode::SWITCHING_PROTOCOLS {
+                response.head.headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok(response)
         })

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use hyper::{HeaderMap, StatusCode};
+use hyper::StatusCode;
 use lictor_proxy_config::Retry;
 use lictor_route_table::{RouteKind, Rule};
 use lictor_runtime::Rng;
 
+use crate::head::Headers;
 use crate::http::message;
 
 /// The longest backoff before the first retry. It doubles for each further one.
@@ -46,7 +47,7 @@ impl RetryPolicy {
 /// The result of one attempt.
 #[derive(Clone, Copy)]
 pub(super) enum AttemptResult<'a> {
-    Response(StatusCode, &'a HeaderMap),
+    Response(StatusCode, &'a Headers),
     ConnectFailure,
     /// The server declared that it did not process the request.
     Refused,
@@ -127,7 +128,7 @@ mod tests {
 
     #[test]
     fn each_condition_covers_its_results_and_no_others() {
-        let (none, unavailable) = (HeaderMap::new(), head("GET /\ngrpc-status: 14").headers);
+        let (none, unavailable) = (Headers::default(), head("GET /\ngrpc-status: 14").headers);
         let response = |code| AttemptResult::Response(StatusCode::from_u16(code).unwrap(), &none);
         let attempts = [
             ("409", response(409)),

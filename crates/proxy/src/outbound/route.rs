@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::http::request::Parts;
 use lictor_proxy_config::{HashPolicy, Match};
 use lictor_route_table::{self as model, Attachment, RouteKind, SessionPersistence};
 use lictor_runtime::Rng;
 
 use super::filter::{Chain, FilterState, Filters, NO_FILTERS};
 use super::retry::RetryPolicy;
+use crate::head::Head;
 use crate::http::exchange::Timeouts;
 use crate::http::matcher::Matcher;
 
@@ -168,7 +168,7 @@ impl Candidate {
         &'a self,
         listener: &'a Filters,
         split: Option<&'a Split>,
-        head: Option<&Parts>,
+        head: Option<&Head>,
         port: u16,
     ) -> Option<Chain<'a>> {
         let filters = [listener, &self.rule().filters, split.map_or(&NO_FILTERS, |it| &it.filters)];

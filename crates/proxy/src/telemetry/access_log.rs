@@ -14,14 +14,14 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use hyper::HeaderMap;
-use hyper::http::request::Parts;
 use lictor_identity::SpiffeId;
 use lictor_proxy_config::{self as plan, DEFAULT_LOG_FIELDS, LogFormat, LogSink};
 use lictor_runtime::Clock;
 use serde_json::Value;
 
 use template::Template;
+
+use crate::head::{Head, Headers};
 
 /// The most lines and bytes that wait for the writer.
 const QUEUED_LINES_MAX: usize = 4096;
@@ -52,13 +52,13 @@ pub(crate) struct Record<'a> {
     pub(crate) clock: &'a dyn Clock,
     pub(crate) duration: Duration,
     /// `None` for a TCP connection.
-    pub(crate) head: Option<&'a Parts>,
+    pub(crate) head: Option<&'a Head>,
     pub(crate) received: u64,
     pub(crate) sent: u64,
     /// The response's status; 0 without one.
     pub(crate) status: u16,
     pub(crate) grpc_status: Option<u8>,
-    pub(crate) response_headers: Option<&'a HeaderMap>,
+    pub(crate) response_headers: Option<&'a Headers>,
     /// If the proxy ended the request: the cause or the `failure` label of metrics, and Envoy's response flag.
     pub(crate) failure: Option<(&'static str, &'static str)>,
     /// The target's name and the address of the last attempt.

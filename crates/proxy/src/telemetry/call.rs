@@ -7,9 +7,10 @@
 use std::fmt::Write;
 
 use hyper::header::HOST;
-use hyper::http::request::Parts;
 use lictor_types::traffic::Direction;
 use serde::{Deserialize, Serialize};
+
+use crate::head::Head;
 
 /// Maximum length of a path, in bytes before escaping.
 const PATH_MAX: usize = 1024;
@@ -75,7 +76,7 @@ impl Call {
 }
 
 impl HttpCall {
-    pub(crate) fn of(head: &Parts, status: u16, grpc_status: Option<u8>) -> Self {
+    pub(crate) fn of(head: &Head, status: u16, grpc_status: Option<u8>) -> Self {
         let host = head.headers.get(HOST).map_or(&[][..], |it| it.as_bytes());
         let authority = host.rsplit(|byte| *byte == b'@').next().unwrap_or_default();
         Self {

@@ -18,8 +18,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use arc_swap::ArcSwapOption;
-use hyper::HeaderMap;
-use hyper::http::request::Parts;
 use lictor_proxy_config::Tracing;
 use lictor_runtime::metrics::prometheus::{Encoder, Family};
 use lictor_runtime::transport::Boxed;
@@ -29,6 +27,7 @@ use tokio::sync::{mpsc, watch};
 use xxhash_rust::xxh64::xxh64;
 
 use super::{Call, count};
+use crate::head::{Head, Headers};
 use crate::request_field;
 use context::SpanId;
 use export::Collector;
@@ -110,7 +109,7 @@ impl Tracer {
 
     /// Starts the span of a request if it is sampled, and makes it the parent of the next hop's.
     #[inline]
-    pub(crate) fn start(&self, headers: &mut HeaderMap, clock: &dyn Clock, rng: &dyn Rng) -> Option<Box<OpenSpan>> {
+    pub(crate) fn start(&self, headers: &mut Headers, clock: &dyn Clock, rng: &dyn Rng) -> Option<Box<OpenSpan>> {
         self.sampler.load().as_ref()?.start(headers, clock, rng)
     }
 
@@ -150,7 +149,7 @@ fn validate(settings: &Tracing) -> Result<Option<(Collector, u64)>, String> {
 }
 
 impl Sampler {
-    fn start(self: &Arc<Self>, headers: &mut HeaderMap, clock: &dyn Clock, rng: &dyn Rng) -> Option<Box<OpenSpan>> {
+    fn start(self: &Arc<Self>, headers: &mut Headers, clock: &dyn Clock, rng: &dyn Rng) -> Option<Box<OpenSpan>> {
         let context = context::extract(headers);
         // By the request's id, so that the proxies at both ends agree without a header for "not sampled".
         let draw =
@@ -173,7 +172,7 @@ impl OpenSpan {
     }
 
     /// Queues the span of the finished request `call`.
-    pub(super) fn finish(self, call: Call, head: &Parts) {
+    pub(super) fn finish(self, call: Call, head: &Head) {
         let Self { id, parent, start, sampler, server } = self;
         let enqueue = |span| sampler.queue.try_send(span).unwrap_or_else(|_| count(&sampler.counts.dropped));
         let mut span = Span {

@@ -26,7 +26,7 @@ async fn host_selects_only_its_most_specific_listener() {
         (81, "a.example.test", "404"),
     ] {
         assert_eq!(get(&mut gateway.connect(port).await, host).await.outcome(), expected, "{host}");
-        let name = dry_run::admit(&mut crate::testing::head(&format!("GET /\nhost: {host}")));
+        let name = dry_run::admit(&mut crate::testing::parts(crate::testing::head(&format!("GET /\nhost: {host}"))));
         let explained = name.map(|name| dry_run::listener(&header, port as u16, &name));
         assert_eq!(explained.map_or("400", |it| it.map_or("404", |it| &it.name)), expected, "{host}");
     }

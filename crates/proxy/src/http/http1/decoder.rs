@@ -6,7 +6,8 @@ use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::body::{Frame, SizeHint};
 
-use super::{Framing, fields, take};
+use super::{Framing, take};
+use crate::head::Headers;
 
 /// The longest line of a chunk's size and extensions, and the largest trailer section.
 const METADATA_MAX: usize = 16 * 1024;
@@ -119,11 +120,11 @@ fn trailers(input: &mut Bytes) -> io::Result<Option<HeaderMap>> {
     }
     let mut trailers = HeaderMap::new();
     if length > 2 {
-        let (section, mut lines) = (fields::Shared::new(input, length), [httparse::EMPTY_HEADER; TRAILERS_MAX]);
+        let mut lines = [httparse::EMPTY_HEADER; TRAILERS_MAX];
         let Ok(httparse::Status::Complete((_, lines))) = httparse::parse_headers(&input[..length], &mut lines) else {
             return Err(invalid("invalid trailers"));
         };
-        trailers = fields::collect(&section, lines, 0, None).ok_or_else(|| invalid("invalid trailers"))?;
+        trailers = Headers::parsed(&input[..length], lines, 0).ok_or_else(|| invalid("invalid trailers"))?.into_map();
     }
     take(input, length);
     Ok(Some(trailers))

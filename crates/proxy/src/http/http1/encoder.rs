@@ -6,16 +6,14 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use hyper::ext::ReasonPhrase;
-use hyper::header::{CONTENT_LENGTH, HeaderMap, HeaderName, TRANSFER_ENCODING};
-use hyper::http::{Extensions, request, response};
+use hyper::header::{CONTENT_LENGTH, HeaderMap, TRANSFER_ENCODING};
 use hyper::{Method, Version};
 use tokio::io::AsyncWrite;
 
 use super::Framing;
-use super::fields::Spellings;
+use crate::head::{Head, Headers, Name, ResponseHead};
 use crate::http::{message, target};
 
-static CHUNKED_NAME: HeaderName = TRANSFER_ENCODING;
 /// Frames are copied together up to the size of a TLS record.
 const JOINED_MAX: usize = 16 * 1024;
 /// Room for a usual head and a short body.
@@ -37,7 +35,7 @@ pub(crate) struct Encoder {
 
 impl Encoder {
     /// Begins a request in HTTP/1.1.
-    pub(crate) fn request(&mut self, head: &request::Parts, framing: Framing) {
+    pub(crate) fn request(&mut self, head: &Head, framing: Framing) {
         self.put(&[head.method.as_str().as_bytes(), b" ", target::path(head)]);
         if let Some(query) = target::query(head) {
             self.put(&[b"?", query]);
@@ -46,16 +44,16 @@ impl Encoder {
         // Some servers respond to these with 411 unless they have a length (RFC 9110, section 8.6).
         let expects_body = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
         let is_declared = framing != Framing::Length(0) || expects_body || head.headers.contains_key(CONTENT_LENGTH);
-        self.headers(&head.headers, &head.extensions, Some(framing).filter(|_| is_declared));
+        self.headers(&head.headers, Some(framing).filter(|_| is_declared));
     }
 
     /// Begins a response. Without `framing` it has no body, and its `Content-Length` describes another message.
-    pub(crate) fn response(&mut self, head: &response::Parts, version: Version, framing: Option<Framing>) {
+    pub(crate) fn response(&mut self, head: &ResponseHead, version: Version, framing: Option<Framing>) {
         let version = if version == Version::HTTP_10 { b"HTTP/1.0 " } else { b"HTTP/1.1 " };
         let usual = || head.status.canonical_reason().unwrap_or_default().as_bytes();
         let reason = head.extensions.get().map_or_else(usual, ReasonPhrase::as_bytes);
         self.put(&[version, head.status.as_str().as_bytes(), b" ", reason, b"\r\n"]);
-        self.headers(&head.headers, &head.extensions, framing);
+        self.headers(&head.headers, framing);
     }
 
     /// Whether another frame or interim response may be added.
@@ -96,7 +94,7 @@ impl Encoder {
             Some(Framing::Chunked) => {
                 self.put(&[b"0\r\n"]);
                 for (name, value) in trailers.into_iter().flatten() {
-                    if name != CONTENT_LENGTH && !message::is_hop_by_hop(name) {
+                    if name != CONTENT_LENGTH && !message::is_hop_by_hop(name.into()) {
                         self.put(&[name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"]);
                     }
                 }
@@ -147,34 +145,25 @@ impl Encoder {
     }
 
     /// Writes the header lines. `framing` replaces whatever they declare.
-    fn headers(&mut self, headers: &HeaderMap, extensions: &Extensions, framing: Option<Framing>) {
-        let (mut spell, mut undeclared) = (Spellings::speller(extensions), framing);
-        for (name, value) in headers {
-            if name == CONTENT_LENGTH && framing.is_some() {
-                if let Some(Framing::Length(length)) = undeclared.take_if(|it| matches!(it, Framing::Length(_))) {
-                    self.length(spell(name), length);
-                }
-            } else if name != TRANSFER_ENCODING {
-                self.put(&[spell(name), b": ", value.as_bytes(), b"\r\n"]);
+    fn headers(&mut self, headers: &Headers, framing: Option<Framing>) {
+        let mut undeclared = framing;
+        let is_framing = |name: Name<'_>| name.is(TRANSFER_ENCODING) || framing.is_some() && name.is(CONTENT_LENGTH);
+        headers.write(&mut self.joined, is_framing, |name, output| {
+            if let Some(Framing::Length(length)) = undeclared
+                && name.is(CONTENT_LENGTH)
+            {
+                write_length(output, name.spelling(), length);
+                undeclared = None;
             }
-        }
+        });
+
         match undeclared {
-            Some(Framing::Length(length)) => self.length(b"content-length", length),
-            Some(Framing::Chunked) => self.put(&[spell(&CHUNKED_NAME), b": chunked\r\n"]),
+            Some(Framing::Length(length)) => write_length(&mut self.joined, b"content-length", length),
+            Some(Framing::Chunked) => self.put(&[headers.spelling("transfer-encoding"), b": chunked\r\n"]),
             _ => {}
         }
         self.put(&[b"\r\n"]);
         self.body = framing;
-    }
-
-    fn length(&mut self, name: &[u8], mut length: u64) {
-        let (mut digits, mut start) = ([0; 20], 20);
-        while start == digits.len() || length > 0 {
-            start -= 1;
-            digits[start] = b'0' + (length % 10) as u8;
-            length /= 10;
-        }
-        self.put(&[name, b": ", &digits[start..], b"\r\n"]);
     }
 
     #[inline]
@@ -184,6 +173,19 @@ impl Encoder {
         for part in parts {
             self.joined.extend_from_slice(part);
         }
+    }
+}
+
+fn write_length(output: &mut Vec<u8>, name: &[u8], mut length: u64) {
+    let (mut digits, mut start) = ([0; 20], 20);
+    while start == digits.len() || length > 0 {
+        start -= 1;
+        digits[start] = b'0' + (length % 10) as u8;
+        length /= 10;
+    }
+
+    for part in [name, b": ", &digits[start..], b"\r\n"] {
+        output.extend_from_slice(part);
     }
 }
 

@@ -4,11 +4,12 @@ use std::mem::MaybeUninit;
 
 use bytes::Bytes;
 use hyper::header::CONTENT_LENGTH;
-use hyper::http::request::Parts;
-use hyper::{Method, Request, Uri, Version};
+use hyper::http::Extensions;
+use hyper::{Method, Uri, Version};
 
 use super::fields::{self, HEADERS_MAX, end_of_head};
 use super::{Framing, take};
+use crate::head::{Head, Headers};
 use crate::http::failure::Failure;
 use crate::http::message::{INVALID_TARGET, Refused};
 use crate::http::target::{self, Original};
@@ -28,8 +29,8 @@ const CONTROL_CHARACTER: Failure = Failure::BadRequest("a header of the request 
 const INVALID_LENGTH: Failure = Failure::BadRequest("the request's Content-Length is invalid or ambiguous");
 
 /// A request up to its body.
-pub(crate) struct RequestHead {
-    pub(crate) parts: Parts,
+pub(crate) struct ParsedRequest {
+    pub(crate) head: Head,
     pub(crate) framing: Framing,
     /// Whether another request may follow on the connection.
     pub(crate) is_persistent: bool,
@@ -42,7 +43,7 @@ pub(crate) struct RequestParser {
     searched: usize,
 }
 
-impl RequestHead {
+impl ParsedRequest {
     /// Stands for the invalid head in `input`, with as much of its request line as is valid. A handler responds to it,
     /// so that the refusal is logged and counted.
     pub(crate) fn refused(input: &[u8], failure: Failure) -> Self {
@@ -50,11 +51,11 @@ impl RequestHead {
         let mut words = line.split(|byte| *byte == b' ').map(|word| Some(word).filter(|it| it.len() <= REPEATED_MAX));
         let method = words.next().flatten().and_then(|it| Method::from_bytes(it).ok());
         let target = words.next().flatten().filter(|it| it.starts_with(b"/")).and_then(|it| Uri::try_from(it).ok());
-        let mut parts = Request::new(()).into_parts().0;
-        parts.method = method.or_else(|| Method::from_bytes(b"-").ok()).unwrap_or_default();
-        parts.uri = target.unwrap_or(Uri::from_static("*"));
-        parts.extensions.insert(Refused(failure));
-        Self { parts, framing: Framing::Length(0), is_persistent: false }
+
+        let method = method.or_else(|| Method::from_bytes(b"-").ok()).unwrap_or_default();
+        let mut head = Head { method, uri: target.unwrap_or(Uri::from_static("*")), ..Head::default() };
+        head.extensions.insert(Refused(failure));
+        Self { head, framing: Framing::Length(0), is_persistent: false }
     }
 }
 
@@ -64,7 +65,7 @@ impl RequestParser {
     }
 
     /// Takes the next head from `input`, if it is complete. An invalid one stays.
-    pub(crate) fn parse(&mut self, input: &mut Bytes) -> Result<Option<RequestHead>, Failure> {
+    pub(crate) fn parse(&mut self, input: &mut Bytes) -> Result<Option<ParsedRequest>, Failure> {
         if let blank @ 1.. = input.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count() {
             take(input, blank);
         }
@@ -73,10 +74,10 @@ impl RequestParser {
         }
         let searched = std::mem::take(&mut self.searched);
         if searched == 0
-            && let Ok(Some((length, head))) = parse(input, self.head_max)
+            && let Ok(Some((length, parsed))) = parse(input, self.head_max)
         {
             take(input, length);
-            return Ok(Some(head));
+            return Ok(Some(parsed));
         }
         let start = &input[..input.len().min(self.head_max)];
         let Some(length) = end_of_head(start, searched.saturating_sub(2)) else {
@@ -95,17 +96,17 @@ impl RequestParser {
             return if start.len() < self.head_max { Ok(None) } else { Err(TOO_LARGE) };
         };
         let (rewritten, original) = rewrite(&start[..length])?;
-        let (_, mut head) = parse(&rewritten, self.head_max)?.ok_or(TOO_LARGE)?;
+        let (_, mut parsed) = parse(&rewritten, self.head_max)?.ok_or(TOO_LARGE)?;
         if let Some(original) = original {
-            head.parts.extensions.insert(original);
+            parsed.head.extensions.insert(original);
         }
         take(input, length);
-        Ok(Some(head))
+        Ok(Some(parsed))
     }
 }
 
 /// A head in today's syntax with its length, if it ends within `head_max` bytes.
-fn parse(input: &[u8], head_max: usize) -> Result<Option<(usize, RequestHead)>, Failure> {
+fn parse(input: &[u8], head_max: usize) -> Result<Option<(usize, ParsedRequest)>, Failure> {
     let mut lines = [const { MaybeUninit::uninit() }; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut []);
     let status = request.parse_with_uninit_headers(&input[..input.len().min(head_max)], &mut lines);
@@ -116,22 +117,23 @@ fn parse(input: &[u8], head_max: usize) -> Result<Option<(usize, RequestHead)>, 
         _ => INVALID_LINE,
     })?;
     let httparse::Status::Complete(length) = status else { return Ok(None) };
-    let (shared, target) = (fields::Shared::new(input, length), request.path.unwrap_or_default());
+    let target = request.path.unwrap_or_default();
     if target.len() > TARGET_MAX {
         return Err(FIELD_TOO_LARGE);
     }
-    let mut parts = Request::new(()).into_parts().0;
-    parts.method = Method::from_bytes(request.method.unwrap_or_default().as_bytes()).map_err(|_| INVALID_LINE)?;
-    parts.uri = Uri::from_maybe_shared(shared.slice(target.as_bytes())).map_err(|_| INVALID_TARGET)?;
+
+    let method = Method::from_bytes(request.method.unwrap_or_default().as_bytes()).map_err(|_| INVALID_LINE)?;
+    let uri = Uri::try_from(target).map_err(|_| INVALID_TARGET)?;
     let is_http11 = request.version == Some(1);
-    parts.version = if is_http11 { Version::HTTP_11 } else { Version::HTTP_10 };
+    let version = if is_http11 { Version::HTTP_11 } else { Version::HTTP_10 };
     let framing = framing(request.headers, is_http11)?;
-    parts.headers =
-        fields::collect(&shared, request.headers, ADDED_HEADERS, Some(&mut parts.extensions)).ok_or(FIELD_TOO_LARGE)?;
+    let mut headers = Headers::parsed(&input[..length], request.headers, ADDED_HEADERS).ok_or(FIELD_TOO_LARGE)?;
+
     // A proxy in front of this one may have gone by the length, so nothing behind the chunks can be trusted.
-    let is_ambiguous = framing == Framing::Chunked && parts.headers.remove(CONTENT_LENGTH).is_some();
-    let is_persistent = !is_ambiguous && fields::is_persistent(request.headers, is_http11);
-    Ok(Some((length, RequestHead { parts, framing, is_persistent })))
+    let is_ambiguous = framing == Framing::Chunked && headers.take(&CONTENT_LENGTH).is_some();
+    let is_persistent = !is_ambiguous && fields::is_persistent(&headers, is_http11);
+    let head = Head { method, uri, version, headers, extensions: Extensions::new() };
+    Ok(Some((length, ParsedRequest { head, framing, is_persistent })))
 }
 
 /// Whether the start of a header section has a byte that no continuation makes valid.

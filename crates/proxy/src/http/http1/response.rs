@@ -4,13 +4,14 @@ use std::mem::MaybeUninit;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hyper::StatusCode;
 use hyper::ext::ReasonPhrase;
 use hyper::header::CONTENT_LENGTH;
-use hyper::http::response::Parts;
-use hyper::{Response, StatusCode};
+use hyper::http::Extensions;
 
 use super::fields::{self, HEADERS_MAX};
 use super::{Framing, take};
+use crate::head::{Headers, ResponseHead};
 use crate::http::pool::{HEAD_TOO_LARGE, RESPONSE_HEAD_MAX};
 
 const INVALID_LINE: &str = "it does not start with an HTTP/1 status line";
@@ -19,8 +20,8 @@ const INVALID_LENGTH: &str = "its Content-Length is invalid or has two values";
 const OTHER_CODING: &str = "it has a Transfer-Encoding other than chunked; use Content-Encoding";
 
 /// A response up to its body.
-pub(crate) struct ResponseHead {
-    pub(crate) parts: Parts,
+pub(crate) struct ParsedResponse {
+    pub(crate) head: ResponseHead,
     pub(crate) framing: Framing,
     /// Whether the connection can carry another request.
     pub(crate) is_persistent: bool,
@@ -34,7 +35,7 @@ pub(crate) fn parse_response(
     input: &mut Bytes,
     searched: usize,
     is_for_head: bool,
-) -> Result<Option<ResponseHead>, &'static str> {
+) -> Result<Option<ParsedResponse>, &'static str> {
     /// An incomplete head of this size is parsed again only when its end has arrived.
     const REPARSED_MAX: usize = 256;
     let start = &input[..input.len().min(RESPONSE_HEAD_MAX)];
@@ -55,21 +56,22 @@ pub(crate) fn parse_response(
         Err(httparse::Error::Version | httparse::Error::Status) => return Err(INVALID_LINE),
         Err(_) => return Err(INVALID_HEADER),
     };
-    let mut parts = Response::new(()).into_parts().0;
-    parts.status = StatusCode::from_u16(response.code.unwrap_or_default()).map_err(|_| INVALID_LINE)?;
-    let reason = response.reason.filter(|it| Some(*it) != parts.status.canonical_reason());
-    if let Some(reason) = reason.and_then(|it| ReasonPhrase::try_from(it.as_bytes()).ok()) {
-        parts.extensions.insert(reason);
+
+    let status = StatusCode::from_u16(response.code.unwrap_or_default()).map_err(|_| INVALID_LINE)?;
+    let headers = Headers::parsed(&start[..length], response.headers, 0).ok_or(INVALID_HEADER)?;
+    let mut head = ResponseHead { status, headers, extensions: Extensions::new() };
+    let reason = response.reason.filter(|reason| Some(*reason) != status.canonical_reason());
+    if let Some(reason) = reason.and_then(|reason| ReasonPhrase::try_from(reason.as_bytes()).ok()) {
+        head.extensions.insert(reason);
     }
-    let shared = fields::Shared::new(start, length);
-    parts.headers = fields::collect(&shared, response.headers, 0, Some(&mut parts.extensions)).ok_or(INVALID_HEADER)?;
+
     let is_http11 = response.version == Some(1);
-    let mut is_persistent = fields::is_persistent(response.headers, is_http11);
-    let has_body = !is_for_head && super::allows_body(parts.status);
+    let mut is_persistent = fields::is_persistent(&head.headers, is_http11);
+    let has_body = !is_for_head && super::allows_body(status);
     let named = |name| response.headers.iter().filter(move |it| it.name.eq_ignore_ascii_case(name));
     let framing = if named("transfer-encoding").next().is_some() {
         // The coding wins, and a server that gets this wrong cannot be trusted with another request.
-        is_persistent &= parts.headers.remove(CONTENT_LENGTH).is_none() && is_http11;
+        is_persistent &= head.headers.take(&CONTENT_LENGTH).is_none() && is_http11;
         if has_body { of_codings(named("transfer-encoding"))? } else { Framing::Length(0) }
     } else if has_body {
         let mut lengths = named("content-length").flat_map(|it| fields::elements(it.value)).map(fields::length);
@@ -86,12 +88,12 @@ pub(crate) fn parse_response(
         && named("content-length").flat_map(|it| fields::elements(it.value)).nth(1).is_some()
     {
         // HTTP/2 allows no repetition.
-        parts.headers.insert(CONTENT_LENGTH, length.into());
+        head.headers.insert(CONTENT_LENGTH, length.into());
     }
     let keep_alive = named("keep-alive").flat_map(|it| fields::elements(it.value)).find_map(idle_timeout);
     take(input, length);
-    Ok(Some(ResponseHead {
-        parts,
+    Ok(Some(ParsedResponse {
+        head,
         framing,
         is_persistent: is_persistent && framing != Framing::UntilClose,
         keep_alive,

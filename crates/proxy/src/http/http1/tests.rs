@@ -71,7 +71,7 @@ impl<'a> Wire<'a> {
         Some(body)
     }
 
-    fn request(&mut self) -> Option<(RequestHead, Option<Vec<u8>>)> {
+    fn request(&mut self) -> Option<(ParsedRequest, Option<Vec<u8>>)> {
         let mut parser = RequestParser::new(usize::MAX);
         loop {
             if let Some(head) = parser.parse(&mut self.input).ok()? {
@@ -86,9 +86,9 @@ impl<'a> Wire<'a> {
         let mut searched = 0;
         loop {
             match parse_response(&mut self.input, searched, false).ok()? {
-                Some(head) if head.parts.status.is_informational() => searched = 0,
-                Some(head) => {
-                    return Some(message(head.parts.status.to_string(), head.parts.headers, self.body(head.framing)));
+                Some(parsed) if parsed.head.status.is_informational() => searched = 0,
+                Some(ParsedResponse { head, framing, .. }) => {
+                    return Some(message(head.status.to_string(), head.headers.into_map(), self.body(framing)));
                 }
                 None => {
                     searched = self.input.len();
@@ -101,9 +101,9 @@ impl<'a> Wire<'a> {
 
 fn requests(bytes: &[u8], piece: usize) -> Vec<Message> {
     let (mut wire, mut requests) = (Wire::new(bytes, piece), Vec::new());
-    while let Some((RequestHead { parts, is_persistent, .. }, body)) = wire.request() {
+    while let Some((ParsedRequest { head: parts, is_persistent, .. }, body)) = wire.request() {
         let is_last = !is_persistent || body.is_none();
-        requests.push(message(format!("{} {}", parts.method, parts.uri), parts.headers, body));
+        requests.push(message(format!("{} {}", parts.method, parts.uri), parts.headers.into_map(), body));
         if is_last {
             break;
         }
@@ -191,7 +191,9 @@ fn fuzz_requests_begin_and_end_where_hyper_says_and_are_written_unambiguously() 
             assert_eq!((&ours.0, &ours.1), (&theirs.0, &theirs.1));
             assert!(ours.2.is_none() || theirs.2.is_none() || ours.2 == theirs.2, "{ours:?} {theirs:?}");
         }
-        if let Some((RequestHead { mut parts, framing, .. }, Some(body))) = Wire::new(bytes, usize::MAX).request() {
+        if let Some((ParsedRequest { head: mut parts, framing, .. }, Some(body))) =
+            Wire::new(bytes, usize::MAX).request()
+        {
             let (mut encoder, mut wire) = (Encoder::default(), Vec::new());
             parts.uri = hyper::Uri::from_static("/");
             parts.headers.remove("connection");
@@ -201,7 +203,7 @@ fn fuzz_requests_begin_and_end_where_hyper_says_and_are_written_unambiguously() 
             flush(&mut encoder, &mut wire);
             encoder.finish(None).unwrap();
             flush(&mut encoder, &mut wire);
-            let sent = message(format!("{} /", parts.method), parts.headers, Some(body));
+            let sent = message(format!("{} /", parts.method), parts.headers.into_map(), Some(body));
             assert_eq!(requests_of_hyper(&wire), [sent], "{}", wire.escape_ascii());
         }
         outcome((ours.iter().map(|it| it.2.is_some()).collect::<Vec<_>>(), theirs.len()))

@@ -3,11 +3,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use hyper::Response;
-use hyper::http::request::Parts;
 use lictor_runtime::transport::Boxed;
 
 use super::{Connection, Pool, RESENDS_MAX, SendErrorKind, UpstreamBody};
+use crate::head::{Head, Response};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::message::{self, Hop};
@@ -23,7 +22,7 @@ impl Pool {
     pub(crate) async fn respond(
         self: &Arc<Self>,
         exchange: Arc<Exchange>,
-        edited: Option<&Parts>,
+        edited: Option<&Head>,
         body: Incoming,
         hop: Hop,
         is_https: bool,
@@ -50,7 +49,7 @@ impl Pool {
     async fn send(
         self: &Arc<Self>,
         exchange: &Exchange,
-        head: &Parts,
+        head: &Head,
         body: Replay,
         hop: Hop,
         is_https: bool,

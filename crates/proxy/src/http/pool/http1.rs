@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
-use hyper::http::request::Parts;
-use hyper::{Method, Response, StatusCode};
+use hyper::{Method, StatusCode};
 use lictor_runtime::Tasks;
 use tokio::time::{Instant, sleep};
 
 use super::Pool;
 use super::error::{SendError, SendErrorKind};
 use super::link::Link;
+use crate::head::{Head, Response};
 use crate::http::exchange::Exchange;
-use crate::http::http1::{self, Decoder, Encoder, Framing, ResponseHead};
+use crate::http::http1::{self, Decoder, Encoder, Framing, ParsedResponse};
 use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
 
@@ -62,7 +62,7 @@ impl Http1 {
     /// Sends a request and waits for its final response head. Interim ones go to the client of `exchange`.
     pub(super) async fn send(
         &mut self,
-        (head, body): (&Parts, RequestBody),
+        (head, body): (&Head, RequestBody),
         exchange: &Exchange,
         is_reused: bool,
     ) -> Result<Response<Reader>, SendError> {
@@ -79,7 +79,7 @@ impl Http1 {
         }
         let (mut has_read, mut searched) = (false, 0);
         let mut has_yielded = false;
-        let ResponseHead { parts, framing, is_persistent, keep_alive } = poll_fn(|cx| {
+        let ParsedResponse { head: received, framing, is_persistent, keep_alive } = poll_fn(|cx| {
             ready!(http1::poll_yield(&mut has_yielded, cx));
             loop {
                 let sent = self.poll_send(cx);
@@ -104,20 +104,20 @@ impl Http1 {
                     }
                 };
                 has_read = true;
-                match response.parts.status {
+                match response.head.status {
                     StatusCode::CONTINUE => exchange.send_continue(),
                     StatusCode::SWITCHING_PROTOCOLS => return Poll::Ready(Ok(response)),
-                    status if status.is_informational() => exchange.inform(response.parts),
+                    status if status.is_informational() => exchange.inform(response.head),
                     _ => return Poll::Ready(Ok(response)),
                 }
             }
         })
         .await?;
-        self.is_persistent = is_persistent && parts.status != StatusCode::SWITCHING_PROTOCOLS;
-        self.is_rejected = parts.status.as_u16() >= 400;
+        self.is_persistent = is_persistent && received.status != StatusCode::SWITCHING_PROTOCOLS;
+        self.is_rejected = received.status.as_u16() >= 400;
         // The server's timer starts before ours, and the next request must reach it in time.
         self.announced_idle = keep_alive.map(|timeout| timeout - (timeout / 2).min(Duration::from_secs(1)));
-        Ok(Response::from_parts(parts, Reader { link: self.link.clone(), decoder: framing.into() }))
+        Ok(Response { head: received, body: Reader { link: self.link.clone(), decoder: framing.into() } })
     }
 
     /// Ready when all of the request has been written. After an error the connection must be dropped.
@@ -187,7 +187,7 @@ impl Http1 {
         is_for_head: bool,
         searched: &mut usize,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<ResponseHead, SendError>> {
+    ) -> Poll<Result<ParsedResponse, SendError>> {
         let mut state = self.link.lock();
         loop {
             let input = state.stream.peeked_mut();

@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use h2::client::SendRequest;
 use h2::{Reason, SendStream};
+use hyper::StatusCode;
 use hyper::body::{Body, Frame};
-use hyper::{Request, Response, StatusCode};
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
 use tokio::sync::oneshot;
@@ -22,6 +22,7 @@ use super::RESPONSE_HEAD_MAX;
 use super::download::{Download, JOINED_MAX, SMALL_FRAME};
 use super::error::{HEAD_TOO_LARGE, SendError, SendErrorKind};
 use super::link::Link;
+use crate::head::{Head, Response};
 use crate::http::batch::Batch;
 use crate::http::exchange::Exchange;
 use crate::http::message::Hop;
@@ -110,15 +111,14 @@ impl Http2 {
         !matches!(ready, Poll::Ready(Err(_))) && !self.0.link.is_retired()
     }
 
-    /// Sends `request` and waits for the response head. Dropping the future or the response cancels the stream.
+    /// Sends a request and waits for the response head. Dropping the future or the response cancels the stream.
     pub(super) async fn send(
         &self,
-        request: Request<RequestBody>,
+        (head, body): (Head, RequestBody),
         exchange: &Exchange,
         is_reused: bool,
     ) -> Result<Response<Download>, SendError> {
-        let (head, body) = request.into_parts();
-        let opened = self.0.sender.clone().send_request(Request::from_parts(head, ()), body.is_end_stream());
+        let opened = self.0.sender.clone().send_request(head.into(), body.is_end_stream());
         let (mut response, stream) = opened.map_err(|error| SendError::new(SendErrorKind::Unprocessed, error))?;
         let mut completion = None;
         if !body.is_end_stream() {
@@ -136,7 +136,7 @@ impl Http2 {
         // An error shows again in the final response.
         while let Some(Ok(interim)) = poll_fn(|cx| response.poll_informational(cx)).await {
             if !matches!(interim.status(), StatusCode::CONTINUE | StatusCode::SWITCHING_PROTOCOLS) {
-                exchange.inform(interim.into_parts().0);
+                exchange.inform(interim.into_parts().0.into());
             }
         }
         let (head, stream) = response.await.map_err(|error| SendError::of_http2(error, is_reused))?.into_parts();
@@ -144,7 +144,7 @@ impl Http2 {
             return Err(SendError::malformed(HEAD_TOO_LARGE));
         }
         let body = Download::new(stream, &head.headers, completion, &self.0.tasks);
-        Ok(Response::from_parts(head, body))
+        Ok(Response { head: head.into(), body })
     }
 }
 

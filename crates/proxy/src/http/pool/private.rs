@@ -3,11 +3,11 @@
 use std::any::Any;
 use std::sync::{Arc, Weak};
 
-use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, PROXY_AUTHORIZATION};
 use parking_lot::Mutex;
 
 use super::{MESH_IDLE, Pool};
+use crate::head::Headers;
 
 /// The most servers to which one client keeps connections. Beyond that it must log in to the oldest again.
 const SERVERS_MAX: usize = 16;
@@ -20,7 +20,7 @@ pub(crate) struct PrivatePools(Mutex<Vec<(Server, Arc<Pool>)>>);
 
 impl PrivatePools {
     /// The client's pool for `server`, if it has logged in there or does so with `headers`.
-    pub(crate) fn get<S: Any + Send + Sync>(&self, server: &Arc<S>, headers: &HeaderMap) -> Option<Arc<Pool>> {
+    pub(crate) fn get<S: Any + Send + Sync>(&self, server: &Arc<S>, headers: &Headers) -> Option<Arc<Pool>> {
         let mut pools = self.0.lock();
         if let Some((_, pool)) = pools.iter().find(|(it, _)| std::ptr::addr_eq(it.as_ptr(), Arc::as_ptr(server))) {
             return Some(Arc::clone(pool));
@@ -45,8 +45,8 @@ impl PrivatePools {
     }
 }
 
-fn authenticates_connection(headers: &HeaderMap) -> bool {
-    headers.get_all(AUTHORIZATION).iter().chain(headers.get_all(PROXY_AUTHORIZATION)).any(|value| {
+fn authenticates_connection(headers: &Headers) -> bool {
+    headers.get_all(&AUTHORIZATION).chain(headers.get_all(&PROXY_AUTHORIZATION)).any(|value| {
         let scheme = value.as_bytes().trim_ascii().split(u8::is_ascii_whitespace).next().unwrap_or_default();
         ["NTLM", "Negotiate", "Kerberos"].iter().any(|it| scheme.eq_ignore_ascii_case(it.as_bytes()))
     })

@@ -15,7 +15,7 @@ use super::incoming::{Incoming, Reader, Upload};
 use super::reply::Reply;
 use super::{Closing, HEAD_TIMEOUT, Server, Timer};
 use crate::http::failure::Failure;
-use crate::http::http1::{self, Decoder, Framing, RequestHead, RequestParser};
+use crate::http::http1::{self, Decoder, Framing, ParsedRequest, RequestParser};
 
 impl Server {
     /// Serves requests until the connection ends, or until `idle` expires between two of them.
@@ -58,12 +58,12 @@ impl Server {
     async fn exchange(
         &self,
         io: &Arc<Mutex<Downstream>>,
-        request: RequestHead,
+        request: ParsedRequest,
         closing: &mut Closing<'_>,
     ) -> io::Result<bool> {
         let mut reply = Reply::new(io, &self.client, &request);
         let body = body(io, &request);
-        let mut responding = Arc::clone(&self.handler).handle(request.parts, body, Arc::clone(&self.client));
+        let mut responding = Arc::clone(&self.handler).handle(request.head, body, Arc::clone(&self.client));
 
         let response = poll_fn(|cx| {
             let response = ready!(reply.poll_head(&mut responding, cx));
@@ -85,7 +85,7 @@ fn next_request(
     parser: &mut RequestParser,
     idle: &mut Timer,
     closing: &mut Closing<'_>,
-) -> impl Future<Output = Option<RequestHead>> {
+) -> impl Future<Output = Option<ParsedRequest>> {
     let mut head_deadline = None;
 
     poll_fn(move |cx| {
@@ -109,7 +109,7 @@ fn poll_request(
     parser: &mut RequestParser,
     deadline: &mut Timer,
     cx: &mut Context<'_>,
-) -> Poll<Option<RequestHead>> {
+) -> Poll<Option<ParsedRequest>> {
     let failure = loop {
         let before = io.stream.peeked().len();
         let parsed = parser.parse(io.stream.peeked_mut());
@@ -133,11 +133,11 @@ fn poll_request(
 
     let invalid = std::mem::take(io.stream.peeked_mut());
     io.count_received(invalid.len());
-    Poll::Ready(Some(RequestHead::refused(&invalid, failure)))
+    Poll::Ready(Some(ParsedRequest::refused(&invalid, failure)))
 }
 
 /// The body that follows `request`.
-fn body(shared: &Arc<Mutex<Downstream>>, request: &RequestHead) -> Incoming {
+fn body(shared: &Arc<Mutex<Downstream>>, request: &ParsedRequest) -> Incoming {
     let mut io = shared.lock();
 
     // Most bodies are empty or arrive with their head, and need no reader.

@@ -13,9 +13,9 @@ use futures_util::FutureExt;
 use futures_util::future::Fuse;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
+use hyper::Request;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::CONTENT_LENGTH;
-use hyper::{Request, Response};
 use tokio::time::timeout;
 
 use super::downstream::Downstream;
@@ -23,6 +23,7 @@ use super::protocol_errors::ProtocolErrors;
 use super::pseudo_headers::PseudoHeaders;
 use super::watchdog::{Alarm, OpenStream, Watchdog};
 use super::{Closing, HEAD_TIMEOUT, Incoming, Responding, SEND_BUFFER, STREAM_WINDOW, Server};
+use crate::head::Response;
 use crate::http::batch::Batch;
 use crate::http::exchange::Client;
 use crate::http::failure::Failure;
@@ -105,7 +106,7 @@ impl Server {
             let remaining = head.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
             Incoming::Http2(Reader { stream, remaining, _open: open.clone() })
         };
-        let responding = Arc::clone(&self.handler).handle(head, body, Arc::clone(&self.client));
+        let responding = Arc::clone(&self.handler).handle(head.into(), body, Arc::clone(&self.client));
         let mut reply = Reply { sender, client: Arc::clone(&self.client), open };
         spawn_stream(&self.tasks, async move {
             if let Err(error) = reply.send(responding).await {
@@ -165,17 +166,17 @@ impl Reply {
         let polled = responding.as_mut().poll(cx);
         while let Some(head) = self.client.activity.next_interim() {
             // A closed stream shows below, once its part of the queue is empty.
-            let _ = self.sender.send_informational(Response::from_parts(head, ()));
+            let _ = self.sender.send_informational(head.into());
         }
         let Poll::Ready(response) = polled else {
             return self.sender.poll_reset(cx)?.map(|reason| Err(reason.into()));
         };
         self.open.iter().for_each(|open| open.mark_responded());
-        let (mut head, body) = response?.into_parts();
+        let Response { mut head, body } = response?;
         if let Some(length) = body.size_hint().exact().filter(|_| !body.is_end_stream()) {
-            head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
+            head.headers.insert_default(CONTENT_LENGTH, || length.into());
         }
-        let stream = self.sender.send_response(Response::from_parts(head, ()), body.is_end_stream())?;
+        let stream = self.sender.send_response(head.into(), body.is_end_stream())?;
         Poll::Ready(Ok((stream, body)))
     }
 

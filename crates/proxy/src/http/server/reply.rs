@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use hyper::body::{Body, Frame};
 use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
-use hyper::http::response::Parts;
-use hyper::{Method, Response, StatusCode, Version};
+use hyper::{Method, StatusCode, Version};
 use parking_lot::Mutex;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::downstream::Downstream;
 use super::{Responding, Timer};
+use crate::head::{Response, ResponseHead};
 use crate::http::exchange::Client;
-use crate::http::http1::{self, Encoder, Framing, RequestHead};
+use crate::http::http1::{self, Encoder, Framing, ParsedRequest};
 use crate::http::response::ResponseBody;
 
 /// How often a client that has stopped sending is checked.
@@ -61,14 +61,14 @@ struct HalfClosed {
 }
 
 impl<'a> Reply<'a> {
-    pub(super) fn new(io: &'a Mutex<Downstream>, client: &'a Client, request: &RequestHead) -> Self {
+    pub(super) fn new(io: &'a Mutex<Downstream>, client: &'a Client, request: &ParsedRequest) -> Self {
         Self {
             io,
             client,
             encoder: Encoder::default(),
-            version: request.parts.version,
-            is_for_head: request.parts.method == Method::HEAD,
-            awaits_continue: request.framing != Framing::Length(0) && http1::expects_continue(&request.parts.headers),
+            version: request.head.version,
+            is_for_head: request.head.method == Method::HEAD,
+            awaits_continue: request.framing != Framing::Length(0) && http1::expects_continue(&request.head.headers),
             is_persistent: request.is_persistent,
             progress: Progress::Nothing,
             half_closed: None,
@@ -103,7 +103,7 @@ impl<'a> Reply<'a> {
 
     /// Writes `response`, and waits until its request's body is read or abandoned.
     pub(super) async fn send(&mut self, response: Response<ResponseBody>) -> io::Result<()> {
-        let (head, body) = response.into_parts();
+        let Response { head, body } = response;
         let mut message = Some((head, body.size_hint().exact()));
         let (mut body, mut is_complete) = (Some(body), false);
         let mut has_yielded = false;
@@ -139,7 +139,7 @@ impl<'a> Reply<'a> {
         .await
     }
 
-    fn head(&mut self, mut head: Parts, length: Option<u64>, cx: &mut Context<'_>) {
+    fn head(&mut self, mut head: ResponseHead, length: Option<u64>, cx: &mut Context<'_>) {
         let framing = match length {
             _ if self.is_for_head || !http1::allows_body(head.status) => None,
             Some(length) => Some(Framing::Length(length)),

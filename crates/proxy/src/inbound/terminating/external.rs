@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use hyper::header::{HOST, HeaderValue};
-use hyper::http::request::Parts;
 use lictor_identity::material::provider;
 use lictor_identity::{KeyedChain, trust};
 use lictor_runtime::Resolver;
@@ -19,6 +18,7 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStor
 use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
 
+use crate::head::Head;
 use crate::http::message::Hop;
 use crate::http::pool::{APPLICATION_IDLE, Pool};
 use crate::io::socket;
@@ -129,7 +129,7 @@ impl External {
         self.current.load().0.addresses.first().map(|(host, port)| joined(host, *port)).unwrap_or_default()
     }
 
-    pub(crate) fn rewrite_host(&self, head: &mut Parts) {
+    pub(crate) fn rewrite_host(&self, head: &mut Head) {
         if let Some(host) = self.current.load().0.host.as_deref().and_then(|it| HeaderValue::from_str(it).ok()) {
             head.headers.insert(HOST, host);
         }

@@ -14,13 +14,13 @@ use std::time::Duration;
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
 use data_encoding::BASE64_NOPAD;
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, WWW_AUTHENTICATE};
-use hyper::http::request::Parts;
+use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue, WWW_AUTHENTICATE};
 use lictor_route_table as table;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::Stop;
+use crate::head::{Head, Headers};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::{alias, response};
@@ -64,7 +64,7 @@ impl BasicAuth {
     }
 
     /// Checks the request as it was received, because an earlier policy may have removed its password from `head`.
-    pub(super) async fn check(&self, exchange: &Arc<Exchange>, head: &mut Cow<'_, Parts>) -> Result<(), Stop> {
+    pub(super) async fn check(&self, exchange: &Arc<Exchange>, head: &mut Cow<'_, Head>) -> Result<(), Stop> {
         if let Some((name, password)) = credentials(&exchange.head.headers)
             && let Ok(user) = HeaderValue::try_from(&name)
             && Arc::clone(&self.file).verify(name, password).await?
@@ -76,7 +76,7 @@ impl BasicAuth {
             return Ok(());
         }
         let mut response = response::local_reply(Arc::clone(exchange), Failure::WrongPassword);
-        response.headers_mut().insert(WWW_AUTHENTICATE, self.challenge.clone());
+        response.head.headers.insert(WWW_AUTHENTICATE, self.challenge.clone());
         Err(Stop::Response(Box::new(response)))
     }
 }
@@ -137,8 +137,8 @@ impl PasswordFile {
 }
 
 /// The name and the password (RFC 7617).
-fn credentials(headers: &HeaderMap) -> Option<(String, Vec<u8>)> {
-    let header = headers.get(AUTHORIZATION)?.to_str().ok().filter(|it| it.len() <= HEADER_MAX)?;
+fn credentials(headers: &Headers) -> Option<(String, Vec<u8>)> {
+    let header = headers.get(AUTHORIZATION)?.to_str().filter(|it| it.len() <= HEADER_MAX)?;
     let (_, encoded) = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
     let decoded = BASE64_NOPAD.decode(encoded.trim().trim_end_matches('=').as_bytes()).ok()?;
     let colon = decoded.iter().position(|byte| *byte == b':')?;

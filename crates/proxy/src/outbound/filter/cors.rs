@@ -4,10 +4,11 @@ use hyper::Method;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
-    ACCESS_CONTROL_REQUEST_METHOD, HeaderMap, HeaderName, HeaderValue, ORIGIN, VARY,
+    ACCESS_CONTROL_REQUEST_METHOD, HeaderName, HeaderValue, ORIGIN, VARY,
 };
-use hyper::http::request::Parts;
 use lictor_route_table as table;
+
+use crate::head::{Head, Headers, Value};
 
 /// The standard's default for `Access-Control-Max-Age`.
 const MAX_AGE_SECONDS: u32 = 5;
@@ -35,7 +36,7 @@ enum List {
     Joined(HeaderValue),
 }
 
-pub(super) fn is_preflight(head: &Parts) -> bool {
+pub(super) fn is_preflight(head: &Head) -> bool {
     head.method == Method::OPTIONS
         && head.headers.contains_key(ORIGIN)
         && head.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
@@ -57,38 +58,40 @@ impl Cors {
     }
 
     /// Gives the response to `request` the headers of this policy, instead of any that the backend has sent.
-    pub(super) fn decorate(&self, request: &Parts, response: &mut HeaderMap) {
+    pub(super) fn decorate(&self, request: &Head, response: &mut Headers) {
         for name in [ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_ALLOW_CREDENTIALS] {
             response.remove(name);
         }
         // Also without an origin, or a cache would serve this response to a request that has one.
         response.append(VARY, HeaderValue::from_static("Origin"));
-        let Some(origin) = request.headers.get(ORIGIN).filter(|it| self.allows(it)) else { return };
+        let Some(origin) = request.headers.get(ORIGIN).filter(|origin| self.allows(*origin)) else { return };
         let exposed = match &self.exposed {
             List::Empty => None,
             // With credentials a browser reads `*` as a name.
             List::All if self.allows_credentials => {
-                response.keys().map(HeaderName::as_str).collect::<Vec<_>>().join(", ").parse().ok()
+                response.to_map().keys().map(HeaderName::as_str).collect::<Vec<_>>().join(", ").parse().ok()
             }
             List::All => Some(HeaderValue::from_static("*")),
             List::Joined(names) => Some(names.clone()),
         };
-        response.extend(exposed.map(|names| (ACCESS_CONTROL_EXPOSE_HEADERS, names)));
-        response.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+        if let Some(names) = exposed {
+            response.insert(ACCESS_CONTROL_EXPOSE_HEADERS, names);
+        }
+        response.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.to_header_value());
         if self.allows_credentials {
             response.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
         }
         if is_preflight(request) {
-            let requested = |name| request.headers.get_all(name).into_iter();
-            self.methods.grant(requested(ACCESS_CONTROL_REQUEST_METHOD), ACCESS_CONTROL_ALLOW_METHODS, response);
-            self.headers.grant(requested(ACCESS_CONTROL_REQUEST_HEADERS), ACCESS_CONTROL_ALLOW_HEADERS, response);
+            let requested = |name| request.headers.get_all(name);
+            self.methods.grant(requested(&ACCESS_CONTROL_REQUEST_METHOD), ACCESS_CONTROL_ALLOW_METHODS, response);
+            self.headers.grant(requested(&ACCESS_CONTROL_REQUEST_HEADERS), ACCESS_CONTROL_ALLOW_HEADERS, response);
             response.insert(ACCESS_CONTROL_MAX_AGE, self.max_age.clone());
         }
     }
 
-    fn allows(&self, origin: &HeaderValue) -> bool {
+    fn allows(&self, origin: Value<'_>) -> bool {
         let Some(allowed) = &self.origins else { return true };
-        origin.to_str().ok().and_then(Origin::parse).is_some_and(|origin| allowed.iter().any(|it| it.covers(&origin)))
+        origin.to_str().and_then(Origin::parse).is_some_and(|origin| allowed.iter().any(|it| it.covers(&origin)))
     }
 }
 
@@ -123,11 +126,15 @@ impl List {
     }
 
     /// Sets the header `name` of a preflight response. A wildcard echoes, which works with credentials too.
-    fn grant<'a>(&self, requested: impl Iterator<Item = &'a HeaderValue>, name: HeaderName, response: &mut HeaderMap) {
+    fn grant<'a>(&self, requested: impl Iterator<Item = Value<'a>>, name: HeaderName, response: &mut Headers) {
         match self {
             Self::Empty => {}
-            Self::All => requested.for_each(|value| _ = response.append(&name, value.clone())),
-            Self::Joined(names) => drop(response.insert(name, names.clone())),
+            Self::All => {
+                for value in requested {
+                    response.append(&name, value.to_header_value());
+                }
+            }
+            Self::Joined(names) => response.insert(name, names.clone()),
         }
     }
 }

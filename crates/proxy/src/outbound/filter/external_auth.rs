@@ -9,16 +9,16 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hyper::StatusCode;
 use hyper::body::Body;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, DATE, HOST, HeaderMap, HeaderName, SERVER, SET_COOKIE};
-use hyper::http::request::Parts;
-use hyper::{Request, StatusCode};
 use lictor_proxy_config::guards::Authorizer;
 use lictor_route_table as table;
 use tokio::time::timeout;
 
 use super::headers::parse_name;
 use super::{Backends, Stop, side_call};
+use crate::head::{Head, Response};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::message::{self, is_editable};
@@ -89,7 +89,7 @@ impl ExternalAuth {
     pub(super) async fn check(
         &self,
         exchange: &Arc<Exchange>,
-        head: &mut Cow<'_, Parts>,
+        head: &mut Cow<'_, Head>,
         body: &mut Incoming,
         backends: &Arc<dyn Backends>,
     ) -> Result<(), Stop> {
@@ -132,18 +132,17 @@ impl ExternalAuth {
     }
 
     /// The client's method and target, with the headers that the service may see.
-    fn http_request(&self, head: &Parts, body_length: usize) -> Result<Parts, Failure> {
-        let mut request = Request::new(()).into_parts().0;
-        request.method = head.method.clone();
-        request.uri = message::with_path(&head.uri, format!("{}{}", self.path_prefix, head.uri.path()))?;
-        for (name, value) in &head.headers {
+    fn http_request(&self, head: &Head, body_length: usize) -> Result<Head, Failure> {
+        let uri = message::with_path(&head.uri, format!("{}{}", self.path_prefix, head.uri.path()))?;
+        // The version stays, so that cookies which HTTP/2 has split are joined again.
+        let mut request = Head { method: head.method.clone(), uri, version: head.version, ..Head::default() };
+
+        for (name, value) in &*head.headers.to_map() {
             if name == HOST || name == AUTHORIZATION || is_editable(name) && self.request_headers.contains(name) {
                 request.headers.append(name, value.clone());
             }
         }
         request.headers.insert(CONTENT_LENGTH, body_length.into());
-        // So that cookies which HTTP/2 has split are joined again.
-        request.version = head.version;
         Ok(request)
     }
 
@@ -151,25 +150,26 @@ impl ExternalAuth {
         &self,
         call: Arc<Exchange>,
         body: Bytes,
-        request: &Parts,
+        request: &Head,
         backends: &Arc<dyn Backends>,
     ) -> Result<Decision, String> {
         let body = Incoming::Complete(body);
         let response = Arc::clone(backends).call(&self.backend, Arc::clone(&call), body, self.is_grpc).await;
-        let (head, body) = response.into_parts();
+        let Response { head, body } = response;
+        let (status, headers) = (head.status, head.headers.into_map());
         let (body, trailers) = side_call::read(body, RESPONSE_MAX).await.map_err(|error| error.to_string())?;
         if let Some(failure) = call.outcome().failure {
             return Err(failure.to_string());
         }
-        if let Some(extension) = self.extension.as_ref().filter(|_| !self.is_grpc && !head.status.is_server_error()) {
-            return Ok(extension.decision(&head, body, request));
+        if let Some(extension) = self.extension.as_ref().filter(|_| !self.is_grpc && !status.is_server_error()) {
+            return Ok(extension.decision(status, &headers, body, request));
         }
-        match head.status {
+        match status {
             StatusCode::OK if self.is_grpc => grpc::decision(&body, &trailers),
-            StatusCode::OK => Ok(self.allowance(&head.headers)),
-            status if status.is_success() && self.login.is_some() => Ok(self.allowance(&head.headers)),
+            StatusCode::OK => Ok(self.allowance(&headers)),
+            status if status.is_success() && self.login.is_some() => Ok(self.allowance(&headers)),
             status if !self.is_grpc && !status.is_server_error() => {
-                Ok(Decision::Deny(Denial { status, headers: head.headers, body }))
+                Ok(Decision::Deny(Denial { status, headers, body }))
             }
             status => Err(format!("it responded with status {status}")),
         }

@@ -1,8 +1,9 @@
 //! Changes to the headers of a request or a response.
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{HeaderName, HeaderValue};
 use lictor_proxy_config::HeaderChanges;
 
+use crate::head::Headers;
 use crate::http::alias;
 use crate::http::exchange::Exchange;
 use crate::http::message::is_editable;
@@ -44,7 +45,7 @@ impl HeaderEdits {
     }
 
     /// Like [`HeaderEdits::apply`], and no alias survives the removal or replacement of its header.
-    pub(super) fn apply_to_request(&self, headers: &mut HeaderMap, exchange: &Exchange) {
+    pub(super) fn apply_to_request(&self, headers: &mut Headers, exchange: &Exchange) {
         for (name, edit) in &self.0 {
             // A route that removes `x_user` means to leave `x-user`.
             if !matches!(edit, Edit::Add(_)) && !name.as_str().contains(['_', '.']) {
@@ -54,10 +55,10 @@ impl HeaderEdits {
         self.apply(headers, exchange);
     }
 
-    pub(super) fn apply(&self, headers: &mut HeaderMap, exchange: &Exchange) {
+    pub(super) fn apply(&self, headers: &mut Headers, exchange: &Exchange) {
         for (name, edit) in &self.0 {
             match edit {
-                Edit::Remove => drop(headers.remove(name)),
+                Edit::Remove => headers.remove(name),
                 Edit::Add(value) => drop(value.render(exchange).map(|value| headers.append(name, value))),
                 Edit::Set(value) => drop(value.render(exchange).map(|value| headers.insert(name, value))),
             }

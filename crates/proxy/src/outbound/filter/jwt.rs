@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use hyper::http::request::Parts;
 use lictor_route_table as table;
 
 use super::{FilterState, Stop};
+use crate::head::Head;
 use crate::http::exchange::Exchange;
 use crate::jwt::{Alternative, Provider, Requirement, Tokens};
 
@@ -33,7 +33,7 @@ impl Jwt {
     }
 
     /// Checks the request as it was received, because an earlier policy may have removed its token from `head`.
-    pub(super) async fn check(&self, exchange: &Exchange, head: &mut Cow<'_, Parts>) -> Result<(), Stop> {
+    pub(super) async fn check(&self, exchange: &Exchange, head: &mut Cow<'_, Head>) -> Result<(), Stop> {
         let (mut tokens, now) = (Tokens::default(), exchange.client.clock.now());
         tokens.require(&self.requirement, &self.providers, &exchange.head, now, &self.state.0.keys).await?;
         let head = head.to_mut();

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::Version;
 use hyper::body::{Body, Frame, SizeHint};
-use hyper::http::request::Parts;
 use lictor_route_table as table;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::{Backends, FilterState, side_call};
+use crate::head::Head;
 use crate::http::exchange::{Client, Exchange};
 use crate::http::message;
 use crate::http::response::BodyError;
@@ -88,7 +88,7 @@ impl Mirror {
     /// Copies this mirror's share of requests, except upgrades.
     pub(super) fn copy(
         self: &Arc<Self>,
-        head: &Parts,
+        head: &Head,
         body: &mut Incoming,
         client: &Client,
         backends: &Arc<dyn Backends>,
@@ -130,7 +130,7 @@ impl Shadow {
             let call = async {
                 let response = backends.call(&mirror.backend, exchange, Incoming::Complete(body.into()), is_grpc).await;
                 // Read to its end, so that the connection is reused.
-                let mut body = response.into_body();
+                let mut body = response.body;
                 while let Some(Ok(_)) = body.frame().await {}
             };
             if timeout(side_call::TIMEOUT, call).await.is_err() {

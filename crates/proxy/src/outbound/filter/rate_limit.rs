@@ -5,13 +5,14 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::header::HeaderName;
 use lictor_route_table::{self as table, RateLimitKey};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::FilterState;
 use super::headers::parse_name;
+use crate::head::{Headers, Value};
 
 /// The most buckets of all limits together.
 const KEYS_MAX: usize = 100_000;
@@ -72,14 +73,14 @@ impl RateLimit {
     }
 
     /// Takes a token for a request, or returns the seconds until there is one.
-    pub(super) fn admit(&self, route: &str, client: IpAddr, headers: &HeaderMap, now: Instant) -> Result<(), u64> {
+    pub(super) fn admit(&self, route: &str, client: IpAddr, headers: &Headers, now: Instant) -> Result<(), u64> {
         let Buckets { hasher, used } = &self.state.0.buckets;
         let key = match (&self.key, client.to_canonical()) {
             (Key::Route, _) => hasher.hash_one((&self.id, route)),
             (Key::ClientAddress, IpAddr::V4(address)) => hasher.hash_one((&self.id, address)),
             // One subscriber has every address of a /64.
             (Key::ClientAddress, IpAddr::V6(address)) => hasher.hash_one((&self.id, address.to_bits() >> 64)),
-            (Key::Header(name), _) => hasher.hash_one((&self.id, headers.get(name).map(HeaderValue::as_bytes))),
+            (Key::Header(name), _) => hasher.hash_one((&self.id, headers.get(name).map(Value::as_bytes))),
         };
         let taken = used.lock().take(key, self.rate, now);
         taken.map_err(|wait| wait.as_secs() + u64::from(wait.subsec_nanos() > 0))

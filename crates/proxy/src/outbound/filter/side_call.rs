@@ -8,8 +8,8 @@ use http_body_util::BodyExt;
 use hyper::HeaderMap;
 use hyper::body::Body;
 use hyper::header::EXPECT;
-use hyper::http::request::Parts;
 
+use crate::head::Head;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::failure::Failure;
 use crate::http::response::BodyError;
@@ -18,7 +18,7 @@ use crate::http::response::BodyError;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Begins a request with a complete body on behalf of `client`, who sees nothing of it, not even interim responses.
-pub(super) fn exchange(mut head: Parts, client: &Client) -> Arc<Exchange> {
+pub(super) fn exchange(mut head: Head, client: &Client) -> Arc<Exchange> {
     head.headers.remove(EXPECT);
     let client = Client::between(client.remote, client.local, &client.clock, &client.rng);
     Exchange::begin(head, Arc::new(client), RequestPolicy::default())

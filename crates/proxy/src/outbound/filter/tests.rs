@@ -11,8 +11,8 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper::Request;
 use hyper::service::service_fn;
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use lictor_identity::Credentials;
 use lictor_route_table::Row;
@@ -50,7 +50,7 @@ struct Reply {
 }
 
 impl Handler for Listener {
-    fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+    fn handle(self: Arc<Self>, mut head: Head, body: Incoming, client: Arc<Client>) -> Responding {
         message::accept(&mut head, &client).unwrap();
         self.0.respond("http", head, body, client, None)
     }
@@ -162,9 +162,9 @@ impl Backend {
                 let request = Request::from_parts(head, body.collect().await?.to_bytes());
                 let response = respond(&request);
                 drop(sender.send(request).await);
-                let is_grpc = message::is_grpc(response.headers());
-                let trailers =
-                    is_grpc.then(|| Ok::<_, Infallible>(crate::testing::head("GET /\ngrpc-status: 0").headers));
+                let is_grpc = message::is_grpc(&response.headers().clone().into());
+                let trailers = is_grpc
+                    .then(|| Ok::<_, Infallible>(crate::testing::head("GET /\ngrpc-status: 0").headers.into_map()));
                 Ok::<_, hyper::Error>(response.map(|body| Full::new(body).with_trailers(std::future::ready(trailers))))
             }
         });

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use hyper::header::{HOST, HeaderValue, LOCATION};
-use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
-use hyper::{Response, StatusCode, Uri};
+use hyper::{StatusCode, Uri};
 use lictor_route_table::{self as table, PathChange};
 
+use crate::head::{Head, Response};
 use crate::http::failure::Failure;
 use crate::http::message;
 
@@ -39,7 +39,7 @@ impl Rewrite {
         Ok(Self { host: host.and_then(|it| it.as_str().parse().ok()), path: rewrite.path.clone() })
     }
 
-    pub(super) fn apply(&self, head: &mut Parts, matched: MatchedPath<'_>) -> Result<(), Failure> {
+    pub(super) fn apply(&self, head: &mut Head, matched: MatchedPath<'_>) -> Result<(), Failure> {
         if let Some(change) = &self.path {
             head.uri = matched.changed(change, &head.uri)?;
         }
@@ -73,8 +73,8 @@ impl Redirect {
     /// The response to a request that arrived as `received` on `dialled_port`, and that earlier filters made `head`.
     pub(super) fn response(
         &self,
-        received: &Parts,
-        head: &Parts,
+        received: &Head,
+        head: &Head,
         matched: MatchedPath<'_>,
         dialled_port: u16,
     ) -> Result<Response<Option<Bytes>>, Failure> {
@@ -89,7 +89,7 @@ impl Redirect {
         let target = self.path.as_ref().map_or_else(|| Ok(head.uri.clone()), |it| matched.changed(it, &head.uri))?;
         let location = HeaderValue::try_from(format!("{scheme}://{}{port}{target}", authority.host()));
         let mut response = super::empty_response(self.status);
-        response.headers_mut().insert(LOCATION, location.map_err(|_| INVALID_HOST)?);
+        response.head.headers.insert(LOCATION, location.map_err(|_| INVALID_HOST)?);
         Ok(response)
     }
 }

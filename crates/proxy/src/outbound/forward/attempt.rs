@@ -5,12 +5,12 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::http::request::Parts;
-use hyper::{Response, StatusCode};
+use hyper::StatusCode;
 use lictor_identity::SpiffeId;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Choice, Forward};
+use crate::head::{Head, Response};
 use crate::http::failure::Failure;
 use crate::http::message::{self, Hop};
 use crate::http::pool::{Connection, Delivery, Link, Pool, SendError, SendErrorKind, UpstreamBody};
@@ -129,7 +129,7 @@ impl Forward<'_> {
     }
 
     /// The head as `endpoint` gets it. Filters may write the endpoint's address into it.
-    fn head_for(&self, endpoint: &Endpoint) -> Result<Cow<'_, Parts>, Failure> {
+    fn head_for(&self, endpoint: &Endpoint) -> Result<Cow<'_, Head>, Failure> {
         let mut head = Cow::Borrowed(self.request.head);
         for filters in self.request.filters.into_iter().flatten() {
             filters.on_attempt(&mut head, self.request.exchange);
@@ -150,13 +150,13 @@ impl Forward<'_> {
         endpoint: &Arc<Endpoint>,
     ) -> bool {
         let is_peer = target.id.peer.is_some();
-        let hand_back = if is_peer { peer_failover::take_hand_back(response.headers_mut(), link) } else { None };
+        let hand_back = if is_peer { peer_failover::take_hand_back(&mut response.head.headers, link) } else { None };
 
         match hand_back {
             // One empty route must not eject the gateway for the others.
             Some(HandBack::Empty) => {}
             Some(HandBack::Unreachable) => self.connector.observe_failure(target, endpoint, "5xx"),
-            None if response.status().is_server_error() => self.connector.observe_failure(target, endpoint, "5xx"),
+            None if response.head.status.is_server_error() => self.connector.observe_failure(target, endpoint, "5xx"),
             None => target.observe_success(endpoint),
         }
 
@@ -170,8 +170,8 @@ impl Forward<'_> {
     /// Whether `response` has the status with which a destination's proxy denies a request.
     fn is_forbidden(&self, response: &Response<UpstreamBody>) -> bool {
         let is_grpc_denial =
-            || response.headers().get("grpc-status").is_some_and(|code| code == GRPC_PERMISSION_DENIED);
-        response.status() == StatusCode::FORBIDDEN || self.hop == Hop::Http2 && is_grpc_denial()
+            || response.head.headers.get("grpc-status").is_some_and(|code| code == GRPC_PERMISSION_DENIED);
+        response.head.status == StatusCode::FORBIDDEN || self.hop == Hop::Http2 && is_grpc_denial()
     }
 
     fn is_repeatable(&self) -> bool {

@@ -13,7 +13,7 @@ use crate::outbound::route::{Candidate, Route};
 /// The offsets of the route and its rule that a request to `listener` matches. `head` has a path and a `Host`.
 pub fn find_rule(routes: &[model::Route], listener: &str, head: &Parts) -> Option<(usize, usize)> {
     let hosts = hosts(routes, listener);
-    let matched = hosts.for_request(head)?;
+    let matched = hosts.for_request(&head.clone().into())?;
     Some((offset(routes, matched)?, matched.position.0 as usize))
 }
 

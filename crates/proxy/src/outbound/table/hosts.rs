@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use hyper::header::HOST;
-use hyper::http::request::Parts;
 
+use crate::head::{Head, Value};
 use crate::outbound::index::Index;
 use crate::outbound::route::Candidate;
 
@@ -49,9 +49,9 @@ impl Hosts {
     }
 
     /// The rule for a request in the shared form.
-    pub(super) fn for_request(&self, head: &Parts) -> Option<&Candidate> {
+    pub(super) fn for_request(&self, head: &Head) -> Option<&Candidate> {
         let host = || {
-            let host = head.headers.get(HOST).and_then(|it| it.to_str().ok()).unwrap_or_default();
+            let host = head.headers.get(HOST).and_then(Value::to_str).unwrap_or_default();
             host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(host, |(name, _)| name)
         };
         self.find(host, |index| index.find(head).map(|at| &index.candidates()[at]))

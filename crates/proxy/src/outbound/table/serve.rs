@@ -4,8 +4,6 @@ use std::borrow::Cow;
 use std::future::pending;
 use std::sync::Arc;
 
-use hyper::Response;
-use hyper::http::request::Parts;
 use lictor_proxy_config::Protocol;
 use lictor_route_table::{AppProtocol, RouteKind};
 use lictor_runtime::transport::Boxed;
@@ -15,6 +13,7 @@ use super::backend::{Carrier, TableBackend};
 use super::hosts::Hosts;
 use super::session::{self, Token};
 use super::{Active, RouteTable};
+use crate::head::{Head, Response};
 use crate::http::exchange::{Client, Exchange, Outcome, RequestPolicy};
 use crate::http::failure::Failure;
 use crate::http::response::{self, ResponseBody};
@@ -47,7 +46,7 @@ impl RouteTable {
     pub(crate) fn respond(
         self: &Arc<Self>,
         listener: &str,
-        head: Parts,
+        head: Head,
         body: Incoming,
         client: Arc<Client>,
         log: Option<Arc<AccessLog>>,
@@ -103,7 +102,7 @@ impl RouteTable {
     fn route(
         &self,
         listener: &str,
-        head: Option<&Parts>,
+        head: Option<&Head>,
         client: &Client,
         search: impl for<'h> FnOnce(&'h Hosts) -> Option<&'h Candidate>,
     ) -> Routing {
@@ -151,10 +150,10 @@ impl RouteTable {
         };
         let settings = routing.matched.as_ref().and_then(|it| it.rule().session.as_deref());
         if let Some((settings, backend)) = settings.and_then(|it| Some((it, routing.split()?.backend.as_deref()?))) {
-            session::issue(settings, routing.session, backend, exchange, response.headers_mut());
+            session::issue(settings, routing.session, backend, exchange, &mut response.head.headers);
         }
         if let Some(filters) = filters {
-            filters.on_response(response.headers_mut(), exchange);
+            filters.on_response(&mut response.head.headers, exchange);
         }
         response
     }

@@ -10,7 +10,6 @@ use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use hyper::http::request::Parts;
 use lictor_route_table::{self as model, Row};
 use lictor_runtime::transport::Boxed;
 use lictor_types::route_table::Scope;
@@ -18,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::{RouteContext, RouteTable};
+use crate::head::Head;
 use crate::http::exchange::{Client, RequestPolicy};
 use crate::http::response;
 use crate::http::server::{Handler, Incoming, Responding};
@@ -195,7 +195,7 @@ impl RoutedPort {
 }
 
 impl Handler for RoutedPort {
-    fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+    fn handle(self: Arc<Self>, mut head: Head, body: Incoming, client: Arc<Client>) -> Responding {
         let log = self.table.context.access_log.load_full();
         let Err(failure) = admit(&mut head, &client) else {
             return self.table.respond(&self.port.listener, head, body, client, log);

@@ -5,11 +5,11 @@
 
 use std::fmt;
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue, SET_COOKIE};
-use hyper::http::request::Parts;
+use hyper::header::{HeaderName, HeaderValue, SET_COOKIE};
 use lictor_route_table::SessionPersistence;
 use xxhash_rust::xxh64::xxh64;
 
+use crate::head::{Head, Headers};
 use crate::http::exchange::Exchange;
 use crate::outbound::hash;
 
@@ -25,9 +25,9 @@ pub(super) struct Token {
 
 impl Token {
     /// The token of a request, unless it is malformed or has expired at `now`.
-    pub(super) fn of(settings: &SessionPersistence, head: &Parts, now: u64) -> Option<Self> {
+    pub(super) fn of(settings: &SessionPersistence, head: &Head, now: u64) -> Option<Self> {
         let value = match settings.is_header {
-            true => head.headers.get(settings.name.as_str())?.to_str().ok()?,
+            true => head.headers.get(settings.name.as_str())?.to_str()?,
             false => hash::cookie(head, &settings.name)?,
         };
         let mut fields = value.split('-').map(|it| u64::from_str_radix(it, 16).ok());
@@ -53,7 +53,7 @@ pub(super) fn issue(
     current: Option<Token>,
     backend: &str,
     exchange: &Exchange,
-    headers: &mut HeaderMap,
+    headers: &mut Headers,
 ) {
     let endpoint = {
         let outcome = exchange.outcome();
@@ -63,7 +63,9 @@ pub(super) fn issue(
     let token = Token { backend: xxh64(backend.as_bytes(), 0), endpoint, issued: exchange.client.clock.unix_millis() };
     // The operator has validated the name.
     if settings.is_header {
-        headers.extend(settings.name.parse::<HeaderName>().ok().zip(HeaderValue::try_from(token.to_string()).ok()));
+        if let (Ok(name), Ok(token)) = (settings.name.parse::<HeaderName>(), token.to_string().try_into()) {
+            headers.insert(name, token);
+        }
         return;
     }
     let lifetime = settings.absolute_timeout.filter(|it| settings.is_permanent && !it.is_zero());

@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http_body_util::BodyExt;
 use hyper::client::conn::http1::SendRequest;
-use hyper::http::request::Parts;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
@@ -31,11 +30,13 @@ use tokio::time::timeout;
 use super::testing::{dialer, plain_backend, watcher};
 use super::{RouteContext, RouteTable};
 use crate::PlanSource;
+use crate::head::Head;
 use crate::http::exchange::Client;
 use crate::http::server::{Handler, Incoming, Responding};
 use crate::outbound::OnDemand;
 use crate::outbound::http::admit;
 use crate::telemetry::Metrics;
+use crate::testing::parts;
 use crate::testing::{LIMIT, certificate, head, mesh_ca, spiffe_id};
 
 /// The name of the only listener.
@@ -158,7 +159,7 @@ impl Drop for Gateway {
 }
 
 impl Handler for Front {
-    fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+    fn handle(self: Arc<Self>, mut head: Head, body: Incoming, client: Arc<Client>) -> Responding {
         admit(&mut head, &client).unwrap();
         self.0.respond(LISTENER, head, body, client, None)
     }
@@ -167,7 +168,7 @@ impl Handler for Front {
 impl Caller {
     /// Sends a request as [`head`] reads it. Returns `STATUS BODY` and the headers.
     async fn send(&mut self, request: &str) -> (String, HeaderMap) {
-        let mut head = head(request);
+        let mut head = parts(head(request));
         head.headers.entry("host").or_insert("shop.example".parse().unwrap());
         self.0.ready().await.unwrap();
         let sent = timeout(LIMIT, self.0.send_request(Request::from_parts(head, String::new()))).await;

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use hyper::Version;
-use hyper::http::request::Parts;
 use lictor_types::Timestamp;
 use serde_json::Value;
 
 use super::Record;
+use crate::head::Head;
 use crate::request_field::Field;
 
 /// Text with operators.
@@ -88,10 +88,10 @@ fn operator(name: &str, argument: &str) -> Option<Operator> {
             |it| it.upstream_time.map(|time| time.as_millis().to_string()).into()
         }
         ("RESP", _) => {
-            let names: Vec<_> = argument.split('?').map(str::to_ascii_lowercase).collect();
+            let names: Vec<_> = argument.split('?').filter_map(|name| name.parse().ok()).collect();
             return Some(Box::new(move |it| {
-                let lines = |name: &String| Some(it.response_headers?.get_all(name.as_str()));
-                names.iter().find_map(|name| joined(lines(name)?.iter().map(|line| line.as_bytes()))).into()
+                let lines = |name| Some(it.response_headers?.get_all(name));
+                names.iter().find_map(|name| joined(lines(name)?.map(|line| line.as_bytes()))).into()
             }));
         }
         (_, "") => without_argument(name)?,
@@ -139,7 +139,7 @@ fn without_argument(name: &str) -> Option<fn(&Record<'_>) -> Value> {
     })
 }
 
-fn protocol(head: &Parts) -> &'static str {
+fn protocol(head: &Head) -> &'static str {
     match head.version {
         Version::HTTP_10 => "HTTP/1.0",
         Version::HTTP_2 => "HTTP/2",
@@ -148,8 +148,8 @@ fn protocol(head: &Parts) -> &'static str {
 }
 
 /// The trace id of W3C Trace Context or of B3.
-fn trace_id(head: &Parts) -> Option<&str> {
-    let part = |name: &str, at| head.headers.get(name)?.to_str().ok()?.split('-').nth(at);
+fn trace_id(head: &Head) -> Option<&str> {
+    let part = |name: &str, at| head.headers.get(name)?.to_str()?.split('-').nth(at);
     let id = part("traceparent", 1).or_else(|| part("x-b3-traceid", 0)).or_else(|| part("b3", 0))?;
     Some(id).filter(|id| matches!(id.len(), 16 | 32))
 }

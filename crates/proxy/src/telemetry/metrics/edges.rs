@@ -16,13 +16,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use hyper::http::request::Parts;
 use lictor_runtime::metrics::prometheus::Encoder;
 use lictor_types::traffic::{Counts, Direction, Edge, Histogram, OTHER_PEERS};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::peers::{Class, OTHER, Peer, Peers, RETENTION};
+use crate::head::Head;
 use crate::io::copy::Traffic;
 use crate::telemetry::otlp::OpenSpan;
 use crate::telemetry::tap::Tap;
@@ -85,7 +85,7 @@ pub(crate) enum CallResult {
 
 /// A request that has ended.
 pub(crate) struct FinishedRequest<'a> {
-    pub(crate) head: &'a Parts,
+    pub(crate) head: &'a Head,
     pub(crate) peer_address: &'a dyn Display,
     pub(crate) class: Class,
     /// The Gateway API route that has matched.

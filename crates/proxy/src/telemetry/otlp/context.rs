@@ -1,7 +1,8 @@
 //! Reads and rewrites the trace context of a request, in W3C Trace Context and in both forms of B3.
 
-use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
+
+use crate::head::{Headers, Value};
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
@@ -27,12 +28,12 @@ pub(super) struct Context {
 }
 
 /// The first valid context of `traceparent`, `b3` and `x-b3-…`.
-pub(super) fn extract(headers: &HeaderMap) -> Context {
+pub(super) fn extract(headers: &Headers) -> Context {
     w3c(headers).or_else(|| b3_single(headers)).or_else(|| b3_multiple(headers)).unwrap_or_default()
 }
 
 /// Makes `own` the sampled parent of the next hop, in every format that names its trace, or else in `traceparent`.
-pub(super) fn inject(headers: &mut HeaderMap, own: SpanId) {
+pub(super) fn inject(headers: &mut Headers, own: SpanId) {
     let in_trace = |context: Option<Context>| context?.parent.filter(|it| it.trace == own.trace);
     let (w3c, single, multiple) =
         (in_trace(w3c(headers)), in_trace(b3_single(headers)), in_trace(b3_multiple(headers)));
@@ -63,15 +64,15 @@ pub(super) fn inject(headers: &mut HeaderMap, own: SpanId) {
 }
 
 /// The entries of `tracestate`, as far as they fit into the 512 bytes that every vendor must pass on.
-pub(super) fn trace_state(headers: &HeaderMap) -> String {
+pub(super) fn trace_state(headers: &Headers) -> String {
     const BYTES_MAX: usize = 512;
-    let lines: Vec<_> = headers.get_all(TRACESTATE).iter().filter_map(|line| line.to_str().ok()).collect();
+    let lines: Vec<_> = headers.get_all(&TRACESTATE).filter_map(Value::to_str).collect();
     let state = lines.join(",");
     let end = state.get(..=BYTES_MAX).map_or(state.len(), |start| start.rfind(',').unwrap_or(0));
     state[..end].to_owned()
 }
 
-fn w3c(headers: &HeaderMap) -> Option<Context> {
+fn w3c(headers: &Headers) -> Option<Context> {
     let mut fields = text(headers, &TRACEPARENT).split('-');
     let version = hex(fields.next()?, &[2]).filter(|it| *it != 0xff)?;
     let parent = ids(fields.next().filter(|it| it.len() == 32)?, fields.next()?)?;
@@ -81,7 +82,7 @@ fn w3c(headers: &HeaderMap) -> Option<Context> {
         .then_some(Context { parent: Some(parent), is_sampled: Some(flags & 1 == 1) })
 }
 
-fn b3_single(headers: &HeaderMap) -> Option<Context> {
+fn b3_single(headers: &Headers) -> Option<Context> {
     let mut fields = text(headers, &B3).split('-');
     let first = fields.next()?;
     Some(match fields.next() {
@@ -90,7 +91,7 @@ fn b3_single(headers: &HeaderMap) -> Option<Context> {
     })
 }
 
-fn b3_multiple(headers: &HeaderMap) -> Option<Context> {
+fn b3_multiple(headers: &Headers) -> Option<Context> {
     let is_sampled = if text(headers, &B3_FLAGS) == "1" { Some(true) } else { decision(text(headers, &B3_SAMPLED)) };
     let context = Context { parent: ids(text(headers, &B3_TRACE), text(headers, &B3_SPAN)), is_sampled };
     Some(context).filter(|it| *it != Context::default())
@@ -115,11 +116,11 @@ fn hex(digits: &str, lengths: &[usize]) -> Option<u128> {
     u128::from_str_radix(digits, 16).ok().filter(|_| is_valid)
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
-    headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
+fn text<'a>(headers: &'a Headers, name: &HeaderName) -> &'a str {
+    headers.get(name).and_then(Value::to_str).unwrap_or_default()
 }
 
-fn set(headers: &mut HeaderMap, name: HeaderName, value: String) {
+fn set(headers: &mut Headers, name: HeaderName, value: String) {
     if let Ok(value) = HeaderValue::try_from(value) {
         headers.insert(name, value);
     }
@@ -131,7 +132,7 @@ mod tests {
     use crate::testing::head;
 
     /// Headers from lines in which `T`, `P` and `O` stand for the trace, the parent span and the proxy's span.
-    fn headers(lines: &str) -> HeaderMap {
+    fn headers(lines: &str) -> Headers {
         let ids = [("T", format!("{:032x}", 0xa)), ("P", format!("{:016x}", 0xb)), ("O", format!("{:016x}", 0xc))];
         let lines = ids.iter().fold(lines.to_owned(), |lines, (name, id)| lines.replace(name, id));
         head(&format!("GET /\n{lines}")).headers
@@ -175,7 +176,7 @@ mod tests {
         ] {
             let mut changed = headers(before);
             inject(&mut changed, SpanId { trace: 0xa, span: 0xc });
-            assert_eq!(changed, headers(after), "{before}");
+            assert_eq!(changed.into_map(), headers(after).into_map(), "{before}");
         }
     }
 }

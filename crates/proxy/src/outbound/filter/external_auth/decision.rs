@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
-use hyper::http::request::Parts;
-use hyper::{Response, StatusCode, Uri};
+use hyper::{StatusCode, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode, utf8_percent_encode};
 
+use crate::head::{Head, Headers, Response};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::message::{self, CLIENT_CERT, is_editable};
@@ -44,15 +44,17 @@ pub(super) struct Denial {
 }
 
 impl Allowance {
-    pub(super) fn apply(self, head: &mut Parts, exchange: &Exchange) -> Result<(), Failure> {
+    pub(super) fn apply(self, head: &mut Head, exchange: &Exchange) -> Result<(), Failure> {
         if !self.removed_parameters.is_empty() || !self.set_parameters.is_empty() {
             head.uri = self.with_parameters(&head.uri)?;
         }
         let is_allowed = |name: &HeaderName| is_editable(name) && name != CLIENT_CERT;
         self.removed.into_iter().filter(is_allowed).for_each(|name| alias::remove_with(&mut head.headers, &name));
+        if head.headers.iter().count() + self.added.len() > Headers::MAX {
+            return Err(Failure::ExternalFailed);
+        }
         for (name, value) in self.added.into_iter().filter(|(name, _)| is_allowed(name)) {
-            // Fails only beyond 24,576 names.
-            head.headers.try_append(name, value).map_err(|_| Failure::ExternalFailed)?;
+            head.headers.append(name, value);
         }
         exchange.outcome().response_edits.extend(self.for_client.into_iter().filter(|(_, name, _)| is_editable(name)));
         Ok(())
@@ -74,20 +76,20 @@ impl Allowance {
 impl Denial {
     pub(super) fn respond(self, exchange: &Arc<Exchange>) -> Stop {
         exchange.fail(Failure::ExternalDenied);
-        let mut response = Response::new(None);
+        let mut response = Response::new(StatusCode::OK, None);
         for (name, value) in self.headers.iter().filter(|(name, _)| is_editable(name)) {
-            response.headers_mut().append(name, value.clone());
+            response.head.headers.append(name, value.clone());
         }
         if message::is_grpc(&exchange.head.headers) {
-            self.as_grpc(response.headers_mut());
+            self.as_grpc(&mut response.head.headers);
         } else {
-            *response.status_mut() = self.status;
-            *response.body_mut() = Some(self.body).filter(|it| !it.is_empty());
+            response.head.status = self.status;
+            response.body = Some(self.body).filter(|it| !it.is_empty());
         }
         Stop::Response(Box::new(response::local(Arc::clone(exchange), response)))
     }
 
-    fn as_grpc(&self, headers: &mut HeaderMap) {
+    fn as_grpc(&self, headers: &mut Headers) {
         const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
         // gRPC's own mapping: `INTERNAL`, `UNAUTHENTICATED`, `PERMISSION_DENIED`, `UNIMPLEMENTED`, `UNAVAILABLE`, `UNKNOWN`.
         let code: u16 = match self.status.as_u16() {
@@ -103,9 +105,9 @@ impl Denial {
             body => percent_encode(body, ESCAPED).to_string(),
         };
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        headers.insert("grpc-status", code.into());
+        headers.insert(message::GRPC_STATUS, code.into());
         if let Ok(cause) = HeaderValue::try_from(cause.trim()) {
-            headers.insert("grpc-message", cause);
+            headers.insert(message::GRPC_MESSAGE, cause);
         }
     }
 }

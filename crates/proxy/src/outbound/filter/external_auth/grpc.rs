@@ -6,11 +6,11 @@ use std::time::UNIX_EPOCH;
 
 use bytes::{BufMut, Bytes};
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE};
-use hyper::http::request::Parts;
-use hyper::{Method, Request, StatusCode, Uri, Version};
+use hyper::{Method, StatusCode, Uri, Version};
 use prost::Message;
 
 use super::decision::{Allowance, Decision, Denial};
+use crate::head::Head;
 use crate::http::exchange::Exchange;
 use crate::http::message::{self, Principal, REQUEST_ID};
 use crate::http::response::HeaderAction;
@@ -172,7 +172,7 @@ struct Header {
 }
 
 /// The call that describes `head` with `body`, and with the headers in `listed`, or all if it is empty.
-pub(super) fn request(exchange: &Exchange, head: &Parts, listed: &[HeaderName], body: Bytes) -> (Parts, Bytes) {
+pub(super) fn request(exchange: &Exchange, head: &Head, listed: &[HeaderName], body: Bytes) -> (Head, Bytes) {
     let (client, address) = (&exchange.client, message::client_address(&exchange.head, &exchange.client));
     // Behind a trusted proxy, the client's port is unknown.
     let port = if address == client.remote.ip().to_canonical() { client.remote.port() } else { 0 };
@@ -192,8 +192,8 @@ pub(super) fn request(exchange: &Exchange, head: &Parts, listed: &[HeaderName], 
     let mut frame = vec![0];
     frame.put_u32(check.len() as u32);
     frame.extend(check);
-    let mut call = Request::new(()).into_parts().0;
-    (call.method, call.uri, call.version) = (Method::POST, Uri::from_static(PATH), Version::HTTP_2);
+    let mut call =
+        Head { method: Method::POST, uri: Uri::from_static(PATH), version: Version::HTTP_2, ..Head::default() };
     call.headers.insert(HOST, HeaderValue::from_static("ext-authz"));
     call.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     call.headers.insert(TE, HeaderValue::from_static("trailers"));
@@ -202,7 +202,7 @@ pub(super) fn request(exchange: &Exchange, head: &Parts, listed: &[HeaderName], 
 
 /// Reads the body and the trailers of the service's response.
 pub(super) fn decision(body: &[u8], trailers: &HeaderMap) -> Result<Decision, String> {
-    let encoded = match (message::grpc_status(trailers), body.split_first_chunk::<5>()) {
+    let encoded = match (message::grpc_status_of_trailers(trailers), body.split_first_chunk::<5>()) {
         (Some(0), Some(([0, length @ ..], rest))) if u32::from_be_bytes(*length) as usize == rest.len() => rest,
         (Some(0), _) => return Err("its response is not one uncompressed message".into()),
         _ => return Err("its gRPC status is not OK".into()),
@@ -253,13 +253,14 @@ fn peer(address: IpAddr, port: u16) -> Peer {
     Peer { address: Some(Address { socket_address }), principal: String::new() }
 }
 
-fn describe(head: &Parts, scheme: &str, listed: &[HeaderName], body: Bytes) -> HttpRequest {
+fn describe(head: &Head, scheme: &str, listed: &[HeaderName], body: Bytes) -> HttpRequest {
     let joined = |name: &HeaderName| {
-        let values = head.headers.get_all(name).into_iter().map(|it| String::from_utf8_lossy(it.as_bytes()));
+        let values = head.headers.get_all(name).map(|it| String::from_utf8_lossy(it.as_bytes()));
         values.collect::<Vec<_>>().join(if name == COOKIE { "; " } else { "," })
     };
     let (method, path, host) = (head.method.to_string(), head.uri.to_string(), joined(&HOST));
-    let names = head.headers.keys().filter(|name| *name != HOST && (listed.is_empty() || listed.contains(name)));
+    let headers = head.headers.to_map();
+    let names = headers.keys().filter(|name| *name != HOST && (listed.is_empty() || listed.contains(name)));
     let pseudo = [(":authority", &*host), (":method", &*method), (":path", &*path), (":scheme", scheme)];
     let pseudo = pseudo.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let (body, raw_body) = match String::from_utf8(body.into()) {

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use hyper::header::{CACHE_CONTROL, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION, SET_COOKIE};
-use hyper::http::request::Parts;
-use hyper::{Request, StatusCode, Uri};
+use hyper::{StatusCode, Uri};
 use lictor_route_table::ForwardAuth;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::decision::Denial;
+use crate::head::{Head, Value};
 use crate::http::failure::Failure;
 use crate::http::{alias, message};
 
@@ -23,17 +23,16 @@ impl Login {
     }
 
     /// A `GET` with the client's headers, and with its request in the headers of both ingress-nginx and Traefik.
-    pub(super) fn request(&self, head: &Parts) -> Result<Parts, Failure> {
+    pub(super) fn request(&self, head: &Head) -> Result<Head, Failure> {
         // These are about the client's own body and resource, and could make the service respond with 304 or 416.
         let is_shown = |name: &HeaderName| {
-            !message::is_hop_by_hop(name)
+            !message::is_hop_by_hop(name.into())
                 && !["content-", "if-", "range"].iter().any(|it| name.as_str().starts_with(it))
         };
-        let mut request = Request::new(()).into_parts().0;
-        request.uri = self.path.clone();
-        // So that cookies which HTTP/2 has split are joined again.
-        request.version = head.version;
-        request.headers = copy(&head.headers, is_shown);
+        let headers = copy(&head.headers.to_map(), is_shown).into();
+        // The version stays, so that cookies which HTTP/2 has split are joined again.
+        let mut request = Head { uri: self.path.clone(), version: head.version, headers, ..Head::default() };
+
         // The service may decide by any of them, so not even a trusted proxy can state another request.
         for (names, value) in [
             (&["x-original-url"][..], url(head)),
@@ -51,7 +50,7 @@ impl Login {
     }
 
     /// The redirect that replaces the service's 401, if there is a sign-in page and the client can follow.
-    pub(super) fn sign_in(&self, denial: &Denial, head: &Parts) -> Option<Denial> {
+    pub(super) fn sign_in(&self, denial: &Denial, head: &Head) -> Option<Denial> {
         let applies = denial.status == StatusCode::UNAUTHORIZED && !message::is_grpc(&head.headers);
         let mut location = self.sign_in_url.clone().filter(|_| applies)?;
         if !location.split(['?', '&']).any(|parameter| parameter.starts_with("rd=")) {
@@ -72,10 +71,10 @@ fn copy(headers: &HeaderMap, is_copied: impl Fn(&HeaderName) -> bool) -> HeaderM
     headers.iter().filter(|(name, _)| is_copied(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-fn host(head: &Parts) -> &str {
-    head.headers.get(HOST).and_then(|it| it.to_str().ok()).unwrap_or_default()
+fn host(head: &Head) -> &str {
+    head.headers.get(HOST).and_then(Value::to_str).unwrap_or_default()
 }
 
-fn url(head: &Parts) -> String {
+fn url(head: &Head) -> String {
     format!("{}://{}{}", message::scheme(head), host(head), head.uri)
 }

@@ -28,7 +28,7 @@ fn router_expands_templates_per_attempt_and_never_changes_framing() {
     let exchange = Exchange::begin(received, Arc::new(client()), RequestPolicy::default());
     let mut sent = Cow::Borrowed(&exchange.head);
     chain.on_attempt(&mut sent, &exchange);
-    assert_eq!(sent.headers, head("GET /\nhost: x\na: added\nb: old\nb: GET\nc: route").headers);
+    assert_eq!(sent.headers.to_map(), head("GET /\nhost: x\na: added\nb: old\nb: GET\nc: route").headers.to_map());
 }
 
 #[test]

@@ -20,7 +20,7 @@ impl Backends for Silent {
         _: Arc<Exchange>,
         _: Incoming,
         _: bool,
-    ) -> Boxed<'static, Response<ResponseBody>> {
+    ) -> Boxed<'static, crate::head::Response<ResponseBody>> {
         self.0.fetch_add(1, Ordering::SeqCst);
         Box::pin(std::future::pending())
     }

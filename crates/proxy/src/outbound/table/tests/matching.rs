@@ -8,6 +8,7 @@ use lictor_route_table as model;
 use lictor_runtime::{Rng, SeededRng};
 
 use super::*;
+use crate::head::Head;
 use crate::outbound::dry_run;
 use crate::outbound::index::Index;
 use crate::outbound::route::Route;
@@ -52,7 +53,7 @@ fn any_route(id: String, rng: &SeededRng) -> model::Route {
 }
 
 /// A request, and its host in lower case without a port.
-fn any_request(rng: &SeededRng) -> (Parts, &'static str) {
+fn any_request(rng: &SeededRng) -> (Head, &'static str) {
     let name = pick(&["x.example", "y.x.example", "z.y.x.example", "y.other", "example"], rng);
     let host = pick(&[name, &name.to_uppercase(), &format!("{name}:80"), &format!("{name}.")], rng).to_owned();
     let (method, query) = (pick(&["GET", "PUT"], rng), pick(&["", "?q0=1", "?q1=1&q0=1"], rng));
@@ -61,7 +62,7 @@ fn any_request(rng: &SeededRng) -> (Parts, &'static str) {
 }
 
 /// How well the path of `conditions` fits, if they all hold. It knows only what [`any_match`] generates.
-fn fit(conditions: &Match, head: &Parts, by_segment: bool) -> Option<(u8, usize)> {
+fn fit(conditions: &Match, head: &Head, by_segment: bool) -> Option<(u8, usize)> {
     let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
     let others_hold = conditions.methods.iter().all(|it| it == head.method.as_str())
         && conditions.header.iter().all(|it| head.headers.contains_key(&it.name))
@@ -92,7 +93,7 @@ fn hostname_fit(route: &model::Route, host: &str) -> Option<(u8, usize)> {
 }
 
 /// Tests every match of every rule, and takes the best by the standard's order.
-fn naive<'a>(routes: impl Iterator<Item = &'a model::Route>, head: &Parts, host: &str) -> Option<(String, usize)> {
+fn naive<'a>(routes: impl Iterator<Item = &'a model::Route>, head: &Head, host: &str) -> Option<(String, usize)> {
     let (mut matching, any) = (Vec::new(), [Match::default()]);
     for route in routes {
         for (at, rule) in route.rules.iter().enumerate() {
@@ -129,7 +130,8 @@ async fn random_route_sets_match_as_a_naive_matcher_does_after_every_update() {
             assert_eq!(matched, naive(all.iter(), &head, host), "round {round}: {head:?}");
             results[usize::from(matched.is_some())] += 1;
             if attempt == 0 {
-                let dry = dry_run::find_rule(&all, LISTENER, &head).map(|(route, rule)| (all[route].id.clone(), rule));
+                let dry = dry_run::find_rule(&all, LISTENER, &crate::testing::parts(head.clone()));
+                let dry = dry.map(|(route, rule)| (all[route].id.clone(), rule));
                 assert_eq!(dry, matched);
             }
         }
