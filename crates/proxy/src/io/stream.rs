@@ -128,12 +128,33 @@ impl Stream {
 
     /// The polled form of [`Stream::peek_more`].
     pub(crate) fn poll_peek_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        let buffer = ready!(Buffer::poll_read(cx, &mut self.transport))?;
-        let count = buffer.bytes().len();
+        self.poll_parse_more(cx, |_| 0)
+    }
+
+    /// Like [`Stream::poll_peek_more`]. If nothing is peeked, `parse` first sees the new bytes where they were read,
+    /// and returns how many it has used. Only the others are copied.
+    pub(crate) fn poll_parse_more(
+        &mut self,
+        cx: &mut Context<'_>,
+        parse: impl FnOnce(&[u8]) -> usize,
+    ) -> Poll<io::Result<bool>> {
+        // Most polls find nothing, and need no buffer.
+        if self.transport.is_idle(cx) {
+            return Poll::Pending;
+        }
+        let mut buffer = ready!(Buffer::poll_read(cx, &mut self.transport))?;
+        let has_more = !buffer.bytes().is_empty();
+
+        if !self.peeked.is_empty() {
+            self.peeked = [&self.peeked, buffer.bytes()].concat().into();
+            return Poll::Ready(Ok(has_more));
+        }
+
+        buffer.consume(parse(buffer.bytes()));
         // Bytes that fill most of their buffer stay in it.
-        let is_bulk = self.peeked.is_empty() && count >= crate::io::buffer::LARGE / 2;
-        self.peeked = if is_bulk { Bytes::from_owner(buffer) } else { [&self.peeked, buffer.bytes()].concat().into() };
-        Poll::Ready(Ok(count > 0))
+        let is_bulk = buffer.bytes().len() >= crate::io::buffer::LARGE / 2;
+        self.peeked = if is_bulk { Bytes::from_owner(buffer) } else { Bytes::copy_from_slice(buffer.bytes()) };
+        Poll::Ready(Ok(has_more))
     }
 
     /// Puts back bytes that were read but not used.
@@ -163,6 +184,26 @@ impl AsyncRead for Stream {
             self.peeked = Bytes::new();
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+impl Transport {
+    /// Whether a read would find nothing. The task is then woken when that changes.
+    fn is_idle(&self, cx: &mut Context<'_>) -> bool {
+        match &self.kind {
+            Kind::Plain(socket) => socket.poll_read_ready(cx).is_pending(),
+            Kind::Tls(tls) => tls.is_idle(cx),
+            Kind::Nested(_) => false,
+        }
+    }
+}
+
+impl Tls {
+    /// See [`Transport::is_idle`]. Polling the socket is much cheaper than polling rustls.
+    fn is_idle(&self, cx: &mut Context<'_>) -> bool {
+        let (beneath, session) = self.stream.get_ref();
+        let is_empty = self.error.is_none() && !self.has_grown && session.wants_read() && beneath.buffer.is_none();
+        is_empty && beneath.socket.poll_read_ready(cx).is_pending()
     }
 }
 
@@ -201,15 +242,13 @@ impl AsyncRead for Transport {
 
 impl AsyncRead for Tls {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { stream, error, has_grown } = self.get_mut();
-        error.take().map_or(Ok(()), Err)?;
+        let this = self.get_mut();
+        this.error.take().map_or(Ok(()), Err)?;
         let before = space.filled().len();
         while space.remaining() > 0 {
             let has_read = space.filled().len() > before;
-            let (beneath, session) = stream.get_ref();
-            // Most polls find nothing, and polling the socket is much cheaper than polling rustls.
-            let is_empty = !*has_grown && session.wants_read() && beneath.buffer.is_none();
-            let is_idle = is_empty && beneath.socket.poll_read_ready(cx).is_pending();
+            let is_idle = this.is_idle(cx);
+            let Self { stream, error, has_grown } = this;
             match if is_idle { Poll::Pending } else { Pin::new(&mut *stream).poll_fill_buf(cx) } {
                 Poll::Ready(Ok([])) => break,
                 Poll::Ready(Ok(bytes)) => {

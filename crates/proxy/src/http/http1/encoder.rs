@@ -1,5 +1,6 @@
 //! Writes messages. A head and the small frames that are ready behind it leave in one write.
 
+use std::cell::RefCell;
 use std::io::{self, IoSlice, Write as _};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -18,6 +19,15 @@ use crate::http::{message, target};
 const JOINED_MAX: usize = 16 * 1024;
 /// Room for a usual head and a short body.
 const INITIAL_CAPACITY: usize = 1024;
+/// The largest buffer that is reused. It holds a head with the caller's certificates.
+const REUSED_MAX: usize = 8 * 1024;
+/// Spare buffers per thread. Under load, many messages are encoded before the first is written.
+const SPARES_MAX: usize = 16;
+
+thread_local! {
+    /// Empty buffers. A connection keeps none between its messages.
+    static SPARES: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+}
 
 /// The bytes of a message that are still to be written: `joined`, `data` and `suffix`.
 #[derive(Default)]
@@ -135,8 +145,8 @@ impl Encoder {
             self.needs_flush = true;
             *written += count;
         }
-        // Frees both allocations.
-        (self.joined, self.position, self.data) = (Vec::new(), 0, Bytes::new());
+        recycle(std::mem::take(&mut self.joined));
+        (self.position, self.data) = (0, Bytes::new());
         if self.needs_flush {
             ready!(Pin::new(writer).poll_flush(cx))?;
             self.needs_flush = false;
@@ -168,12 +178,28 @@ impl Encoder {
 
     #[inline]
     fn put<const N: usize>(&mut self, parts: &[&[u8]; N]) {
-        let length: usize = parts.iter().map(|part| part.len()).sum();
-        self.joined.reserve(if self.joined.is_empty() { length.max(INITIAL_CAPACITY) } else { length });
+        if self.joined.capacity() == 0 {
+            self.joined = SPARES.with_borrow_mut(Vec::pop).unwrap_or_else(|| Vec::with_capacity(INITIAL_CAPACITY));
+        }
+
+        self.joined.reserve(parts.iter().map(|part| part.len()).sum());
         for part in parts {
             self.joined.extend_from_slice(part);
         }
     }
+}
+
+fn recycle(mut buffer: Vec<u8>) {
+    if !(INITIAL_CAPACITY..=REUSED_MAX).contains(&buffer.capacity()) {
+        return;
+    }
+
+    buffer.clear();
+    SPARES.with_borrow_mut(|spares| {
+        if spares.len() < SPARES_MAX {
+            spares.push(buffer);
+        }
+    });
 }
 
 fn write_length(output: &mut Vec<u8>, name: &[u8], mut length: u64) {

@@ -64,6 +64,12 @@ impl RequestParser {
         Self { head_max, searched: 0 }
     }
 
+    /// The head at the start of `input` with its length, if it is complete and needs no rewrite. For any other input,
+    /// [`RequestParser::parse`] decides.
+    pub(crate) fn parse_usual(&self, input: &[u8]) -> Option<(usize, ParsedRequest)> {
+        parse(input, self.head_max).ok()?
+    }
+
     /// Takes the next head from `input`, if it is complete. An invalid one stays.
     pub(crate) fn parse(&mut self, input: &mut Bytes) -> Result<Option<ParsedRequest>, Failure> {
         if let blank @ 1.. = input.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count() {
@@ -74,7 +80,7 @@ impl RequestParser {
         }
         let searched = std::mem::take(&mut self.searched);
         if searched == 0
-            && let Ok(Some((length, parsed))) = parse(input, self.head_max)
+            && let Some((length, parsed)) = self.parse_usual(input)
         {
             take(input, length);
             return Ok(Some(parsed));

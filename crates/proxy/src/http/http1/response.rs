@@ -3,14 +3,13 @@
 use std::mem::MaybeUninit;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::ext::ReasonPhrase;
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::Extensions;
 
+use super::Framing;
 use super::fields::{self, HEADERS_MAX};
-use super::{Framing, take};
 use crate::head::{Headers, ResponseHead};
 use crate::http::pool::{HEAD_TOO_LARGE, RESPONSE_HEAD_MAX};
 
@@ -29,13 +28,13 @@ pub(crate) struct ParsedResponse {
     pub(crate) keep_alive: Option<Duration>,
 }
 
-/// Takes the next head from `input`, if it is complete. `searched` is the length that `input` had when it last was not.
+/// The head at the start of `input` with its length, if it is complete. `searched` is the length that `input` had when it last was not.
 /// The error says why the response is invalid.
 pub(crate) fn parse_response(
-    input: &mut Bytes,
+    input: &[u8],
     searched: usize,
     is_for_head: bool,
-) -> Result<Option<ParsedResponse>, &'static str> {
+) -> Result<Option<(usize, ParsedResponse)>, &'static str> {
     /// An incomplete head of this size is parsed again only when its end has arrived.
     const REPARSED_MAX: usize = 256;
     let start = &input[..input.len().min(RESPONSE_HEAD_MAX)];
@@ -91,13 +90,8 @@ pub(crate) fn parse_response(
         head.headers.insert(CONTENT_LENGTH, length.into());
     }
     let keep_alive = named("keep-alive").flat_map(|it| fields::elements(it.value)).find_map(idle_timeout);
-    take(input, length);
-    Ok(Some(ParsedResponse {
-        head,
-        framing,
-        is_persistent: is_persistent && framing != Framing::UntilClose,
-        keep_alive,
-    }))
+    let is_persistent = is_persistent && framing != Framing::UntilClose;
+    Ok(Some((length, ParsedResponse { head, framing, is_persistent, keep_alive })))
 }
 
 fn idle_timeout(parameter: &[u8]) -> Option<Duration> {

@@ -85,10 +85,13 @@ impl<'a> Wire<'a> {
     fn response(&mut self) -> Option<Message> {
         let mut searched = 0;
         loop {
-            match parse_response(&mut self.input, searched, false).ok()? {
-                Some(parsed) if parsed.head.status.is_informational() => searched = 0,
-                Some(ParsedResponse { head, framing, .. }) => {
-                    return Some(message(head.status.to_string(), head.headers.into_map(), self.body(framing)));
+            match parse_response(&self.input, searched, false).ok()? {
+                Some((length, ParsedResponse { head, framing, .. })) => {
+                    take(&mut self.input, length);
+                    if !head.status.is_informational() {
+                        return Some(message(head.status.to_string(), head.headers.into_map(), self.body(framing)));
+                    }
+                    searched = 0;
                 }
                 None => {
                     searched = self.input.len();

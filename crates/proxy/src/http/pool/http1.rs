@@ -194,12 +194,24 @@ impl Http1 {
             if input.len() > *searched {
                 let parsed = http1::parse_response(input, *searched, is_for_head).map_err(SendError::malformed)?;
                 *searched = if parsed.is_some() { 0 } else { input.len() };
-                if let Some(response) = parsed {
+                if let Some((length, response)) = parsed {
+                    http1::take(input, length);
                     return Poll::Ready(Ok(response));
                 }
             }
+
+            // An incomplete or invalid head is left to the code above.
+            let mut complete = None;
+            let polled = state.stream.poll_parse_more(cx, |bytes| {
+                complete = http1::parse_response(bytes, 0, is_for_head).ok().flatten();
+                complete.as_ref().map_or(0, |(length, _)| *length)
+            });
+            if let Some((_, response)) = complete {
+                return Poll::Ready(Ok(response));
+            }
+
             let broken = |error| SendError::new(SendErrorKind::Broken, error);
-            if !ready!(state.stream.poll_peek_more(cx)).map_err(broken)? {
+            if !ready!(polled).map_err(broken)? {
                 return Poll::Ready(Err(broken(std::io::ErrorKind::UnexpectedEof.into())));
             }
         }

@@ -120,7 +120,17 @@ fn poll_request(
             Err(failure) => break failure,
         }
 
-        match io.stream.poll_peek_more(cx) {
+        let mut usual = None;
+        let polled = io.stream.poll_parse_more(cx, |bytes| {
+            usual = parser.parse_usual(bytes);
+            usual.as_ref().map_or(0, |(length, _)| *length)
+        });
+        if let Some((length, request)) = usual {
+            io.count_received(length);
+            return Poll::Ready(Some(request));
+        }
+
+        match polled {
             Poll::Ready(Ok(true)) => {}
             Poll::Ready(_) => return Poll::Ready(None),
             Poll::Pending if io.stream.peeked().is_empty() => return Poll::Pending,
