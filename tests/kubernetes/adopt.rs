@@ -182,14 +182,14 @@ fn is_served_by_lictor(harness: &Harness, addresses: &Addresses, clients: &Clien
 
 /// Replaces Consul's pods, so that the kubelet does not delay their next restart, and wakes the datacenter.
 fn reset(harness: &Harness, addresses: &Addresses) -> Outcome {
-    let script = r#"kubectl patch -n consul consuldatacenter dc1 --type merge -p '{"spec": {"hibernate": false}}'
-        if kubectl get pods -n consul -l app=consul -o jsonpath='{..restartCount}' | grep -q '[1-9]'; then
-          kubectl rollout restart -n consul statefulset/consul-server daemonset/consul-client
-          kubectl rollout status -n consul statefulset/consul-server
-          kubectl rollout status -n consul daemonset/consul-client
-        fi
-        kubectl wait -n consul --for=condition=Ready consuldatacenter/dc1 --timeout=3m"#;
-    shell(harness, script)?;
+    shell(harness, r#"kubectl patch -n consul consuldatacenter dc1 --type merge -p '{"spec": {"hibernate": false}}'"#)?;
+
+    let restarts =
+        harness.kubectl(&["get", "pods", "-n", "consul", "-l", "app=consul", "-o=jsonpath={..restartCount}"])?;
+    if restarts.split_whitespace().any(|count| count != "0") {
+        setup::replace_pods(harness, addresses)?;
+    }
+    shell(harness, "kubectl wait -n consul --for=condition=Ready consuldatacenter/dc1 --timeout=3m")?;
 
     setup::wait_for_consul(harness, addresses)?;
     // The contenders of the run before have left their session.

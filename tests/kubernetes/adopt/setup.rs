@@ -124,6 +124,26 @@ pub(super) fn install(harness: &Harness, has_acls: bool) -> Outcome<Addresses> {
     Ok(addresses)
 }
 
+/// Replaces all pods of Consul. A server is ready before it votes again, so a rollout could lose one for good.
+pub(super) fn replace_pods(harness: &Harness, addresses: &Addresses) -> Outcome {
+    for pod in ["consul-server-0", "consul-server-1", "consul-server-2"] {
+        harness.kubectl(&["delete", "pod", "-n", "consul", pod])?;
+
+        harness.eventually(&format!("{pod} to vote"), seconds(180), || {
+            let address = harness.kubectl(&["get", "pod", "-n", "consul", pod, "-o=jsonpath={.status.podIP}:8300"])?;
+            let raft = parse(&addresses.call(harness, "GET /v1/operator/raft/configuration", "")?)?;
+            let voters = Vec::from_iter(
+                raft["Servers"].as_array().into_iter().flatten().filter(|server| server["Voter"] == true),
+            );
+
+            let has_joined = voters.len() == 3 && voters.iter().any(|voter| voter["Address"] == address.trim());
+            if has_joined { Ok(()) } else { Err(format!("{address} in {raft}")) }
+        })?;
+    }
+
+    harness.kubectl(&["delete", "pods", "-n", "consul", "-l", "app=consul,component=client"]).map(drop)
+}
+
 /// Waits until Consul has all its members, and gives the first node's agent a service with a check.
 pub(super) fn wait_for_consul(harness: &Harness, addresses: &Addresses) -> Outcome {
     harness.eventually("Consul's members", seconds(180), || {
