@@ -75,7 +75,7 @@ impl Cors {
             List::Joined(names) => Some(names.clone()),
         };
         if let Some(names) = exposed {
-            response.insert(ACCESS_CONTROL_EXPOSE_HEADERS, names);
+            response.append(ACCESS_CONTROL_EXPOSE_HEADERS, names);
         }
         response.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.to_header_value());
         if self.allows_credentials {
@@ -136,5 +136,22 @@ impl List {
             }
             Self::Joined(names) => response.insert(name, names.clone()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+    use crate::testing::head;
+
+    #[test]
+    fn exposed_headers_are_added_to_those_of_the_backend() {
+        let policy = from_value(json!({"allow_origins": ["*"], "expose_headers": ["X-A"]})).unwrap();
+        let mut response = head("GET /\naccess-control-expose-headers: X-Total").headers;
+
+        Cors::compile(&policy).unwrap().decorate(&head("GET /\norigin: https://a.test"), &mut response);
+        assert_eq!(Vec::from_iter(response.get_all(&ACCESS_CONTROL_EXPOSE_HEADERS)), ["X-Total", "X-A"]);
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn issue(
     // The operator has validated the name.
     if settings.is_header {
         if let (Ok(name), Ok(token)) = (settings.name.parse::<HeaderName>(), token.to_string().try_into()) {
-            headers.insert(name, token);
+            headers.append(name, token);
         }
         return;
     }
