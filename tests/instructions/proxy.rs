@@ -17,12 +17,12 @@ use crate::callgrind::{Callgrind, START_LIMIT};
 use crate::grpc;
 
 /// Maximum instructions per request, outbound and inbound together.
-const BUDGET: u64 = 150_000;
+const BUDGET: u64 = 128_000;
 /// The same without `x-forwarded-client-cert`.
-const BUDGET_WITHOUT_CERTIFICATE: u64 = 150_000;
-const BUDGET_PER_HEADER: u64 = 10_000;
-const BUDGET_OF_GRPC: u64 = 500_000;
-const ALLOCATIONS_MAX: u64 = 80;
+const BUDGET_WITHOUT_CERTIFICATE: u64 = 124_000;
+const BUDGET_PER_HEADER: u64 = 3_000;
+const BUDGET_OF_GRPC: u64 = 320_000;
+const ALLOCATIONS_MAX: u64 = 30;
 const WARM_UP: u64 = 100;
 const REQUESTS: u64 = 2_000;
 const FURTHER_HEADERS: u64 = 10;

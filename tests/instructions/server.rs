@@ -51,9 +51,9 @@ impl Operation {
 
 /// Maximum instructions per operation.
 const BUDGETS: [(Operation, u64); 4] = [
-    (Operation::Put, 1_300_000),
-    (Operation::Get, 75_000),
-    (Operation::HealthRead, 65_000),
+    (Operation::Put, 1_020_000),
+    (Operation::Get, 64_000),
+    (Operation::HealthRead, 62_000),
     (Operation::DnsAnswer, 5_200),
 ];
 
