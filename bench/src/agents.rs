@@ -166,6 +166,11 @@ pub(crate) struct Memory {
 
 impl Drop for Process {
     fn drop(&mut self) {
+        // An instrumented binary writes its counts only when it exits.
+        if std::env::var_os("LLVM_PROFILE_FILE").is_some() && self.still_runs().is_ok() {
+            drop(self.terminate());
+        }
+
         // The process may already have exited.
         drop(self.child.kill());
         drop(self.child.wait());

@@ -12,6 +12,7 @@ mod ours;
 mod peers;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -119,6 +120,15 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     drop((with_one, with_many));
     let ours = Ours::start(&lictor, &cluster, 40, Setup { routes: flags.routes_during_changes, ..one })?;
     changes::measure(&ours, flags.new_routes, duration)
+}
+
+/// Puts a gateway of `cluster` under load.
+pub(crate) fn train(lictor: &Path, cluster: &Cluster) -> anyhow::Result<()> {
+    let (application, pki) = (Application::start(&address(4), traffic::serve)?, Pki::new()?);
+    let setup = Setup { routes: 100, backends: 10, application: application.address, workers: 1, pki: &pki };
+
+    let ours = Ours::start(lictor, cluster, 10, setup)?;
+    crate::train::send_requests(ours.proxy.target)
 }
 
 fn round(one: &Proxy<'_>, many: &Proxy<'_>, duration: Duration) -> anyhow::Result<[f64; REQUEST_ROWS.len()]> {

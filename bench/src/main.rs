@@ -34,6 +34,7 @@ mod proxy;
 mod ratio;
 mod report;
 mod start;
+mod train;
 
 use std::path::{Path, PathBuf};
 
@@ -82,6 +83,8 @@ enum Bench {
     Peering(peering::Flags),
     /// Time from exec to the first response of `agent -dev`
     Start(start::Flags),
+    /// Run the load from which `cargo xtask package` takes its profile
+    Train(Common),
 }
 
 /// Flags shared by all benchmarks that start processes.
@@ -147,5 +150,6 @@ fn main() -> anyhow::Result<()> {
         Bench::Peering(flags) => peering::run(&flags),
         Bench::Gateway(flags) => gateway::run(&flags),
         Bench::Start(flags) => start::run(&flags),
+        Bench::Train(common) => train::run(&common),
     }
 }

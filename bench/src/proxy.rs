@@ -16,13 +16,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::ensure;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::Common;
 use crate::agents::{Process, address, eventually, get};
 use crate::paired::{FAILED, Row, Table, cost, rate};
 use crate::report::heading;
+use crate::{Common, train};
 use pair::{Implementation, Mesh, Pair};
 use traffic::{Application, Shape};
 
@@ -49,6 +49,8 @@ const REQUEST_ROWS: [Row; 9] = [
     FAILED,
 ];
 const MEMORY_ROWS: [Row; 2] = [cost("memory without connections, MB", 1), cost("memory per idle connection, KiB", 1)];
+/// The goal is three quarters of HAProxy's CPU.
+const BARE_ROWS: [Row; 3] = [rate("requests/s", 0), cost("CPU per request, µs", 1).target(1.33), FAILED];
 const GRPC_ROWS: [Row; 3] = [rate("calls/s", 0), cost("CPU per call, µs", 1), FAILED];
 
 /// The protocol of the measured service.
@@ -56,6 +58,8 @@ const GRPC_ROWS: [Row; 3] = [rate("calls/s", 0), cost("CPU per call, µs", 1), F
 enum Protocol {
     Tcp,
     Http,
+    /// Without `x-forwarded-client-cert`, which HAProxy does not send either.
+    BareHttp,
     Grpc,
 }
 
@@ -63,7 +67,7 @@ impl Protocol {
     fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
-            Self::Http => "http",
+            Self::Http | Self::BareHttp => "http",
             Self::Grpc => "grpc",
         }
     }
@@ -72,7 +76,15 @@ impl Protocol {
         match self {
             Self::Tcp => "TCP",
             Self::Http => "HTTP/1.1",
+            Self::BareHttp => "HTTP/1.1 without the certificate header",
             Self::Grpc => "gRPC",
+        }
+    }
+
+    fn start_application(self, host: &str) -> anyhow::Result<Application> {
+        match self {
+            Self::Tcp | Self::Http | Self::BareHttp => Application::start(host, traffic::serve),
+            Self::Grpc => Application::start(host, grpc::serve),
         }
     }
 
@@ -80,7 +92,7 @@ impl Protocol {
     fn allowed_request(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::Tcp => None,
-            Self::Http => Some(("GET", "/bytes/")),
+            Self::Http | Self::BareHttp => Some(("GET", "/bytes/")),
             Self::Grpc => Some(("POST", "/bench.Echo/")),
         }
     }
@@ -92,17 +104,16 @@ pub(crate) struct Peers {
     /// The Envoy binary; by default that of the tests, fetched into the cache. In `proxy` it runs with two workers.
     #[arg(long, value_name = "PATH")]
     envoy: Option<PathBuf>,
-    /// The HAProxy binary. In `proxy` it runs with one thread.
-    #[arg(long, value_name = "PATH", default_value = "/usr/sbin/haproxy")]
-    haproxy: PathBuf,
+    /// The HAProxy binary; by default Debian's newest, fetched into the cache. In `proxy` it runs with one thread.
+    #[arg(long, value_name = "PATH")]
+    haproxy: Option<PathBuf>,
 }
 
 impl Peers {
     /// The binaries of Envoy and HAProxy. Also raises the limit of open files, which all proxies inherit.
     pub(crate) fn prepare(&self) -> anyhow::Result<(PathBuf, PathBuf)> {
         let envoy = crate::binary(self.envoy.as_deref(), lictor_tests::envoy::binary)?;
-        let haproxy = self.haproxy.canonicalize();
-        let haproxy = haproxy.with_context(|| format!("no HAProxy at {}; set --haproxy", self.haproxy.display()))?;
+        let haproxy = crate::binary(self.haproxy.as_deref(), |cache| lictor_tests::debian::HAPROXY.launcher(cache))?;
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: Some(maximum.unwrap_or(u64::MAX).min(65_536)), maximum })?;
         Ok((envoy, haproxy))
@@ -117,7 +128,7 @@ pub(crate) struct Flags {
     #[command(flatten)]
     peers: Peers,
     /// The protocols to measure.
-    #[arg(long, value_delimiter = ',', default_value = "tcp,http,grpc")]
+    #[arg(long, value_delimiter = ',', default_value = "tcp,http,bare-http,grpc")]
     protocols: Vec<Protocol>,
     /// Rounds of each measurement; the table shows their median and range.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
@@ -136,18 +147,12 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let (envoy, haproxy) = flags.peers.prepare()?;
     heading(&lictor);
     print_versions(&envoy, &haproxy);
-    let host = address(1);
-    let arguments = ["agent".to_owned(), "-dev".to_owned(), format!("-bind={host}"), format!("-client={host}")];
-    let agent = Process::start(&lictor, directory.path(), "agent", &host, &arguments)?;
-    eventually("the agent has a CA", || get(&agent.http(), "/v1/connect/ca/roots"))?;
+    let agent = start_agent(&lictor, directory.path())?;
     let mesh = Mesh { lictor: &lictor, agent: &agent, directory: directory.path(), pairs: Cell::new(0) };
     let duration = Duration::from_secs(flags.seconds);
     let table = Table::begin(&SYSTEMS);
     for &protocol in &flags.protocols {
-        let application = match protocol {
-            Protocol::Tcp | Protocol::Http => Application::start(&host, traffic::serve)?,
-            Protocol::Grpc => Application::start(&host, grpc::serve)?,
-        };
+        let application = protocol.start_application(&agent.address)?;
         let start = |proxy| mesh.start(proxy, protocol, application.address);
         let haproxy = |buffer_bytes| start(Implementation::HaProxy { binary: &haproxy, buffer_bytes });
         let pairs =
@@ -156,6 +161,11 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
             table.measure(protocol.title(), &GRPC_ROWS, flags.rounds, |at| grpc_round(&pairs[at], duration))?;
             continue;
         }
+        if protocol == Protocol::BareHttp {
+            table.measure(protocol.title(), &BARE_ROWS, flags.rounds, |at| bare_round(&pairs[at], duration))?;
+            continue;
+        }
+
         // First, while no other load has left memory behind.
         table.measure(protocol.title(), &MEMORY_ROWS, 1, |at| idle_memory(&pairs[at], flags))?;
         let bulk_pairs = [&pairs[0], &pairs[1], &haproxy(haproxy::BULK_BUFFER)?];
@@ -164,6 +174,34 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// Puts a pair of built-in proxies of each protocol under load.
+pub(crate) fn train(lictor: &Path, directory: &Path) -> anyhow::Result<()> {
+    let agent = start_agent(lictor, directory)?;
+    let mesh = Mesh { lictor, agent: &agent, directory, pairs: Cell::new(0) };
+
+    for protocol in [Protocol::Tcp, Protocol::Http, Protocol::Grpc] {
+        let application = protocol.start_application(&agent.address)?;
+        let pair = mesh.start(Implementation::BuiltIn, protocol, application.address)?;
+
+        if protocol == Protocol::Grpc {
+            let calls = grpc::run(pair.upstream, 3 * train::DURATION)?;
+            ensure!(calls.failed == 0, "{} calls of the training failed", calls.failed);
+        } else {
+            train::send_requests(pair.upstream)?;
+        }
+    }
+    Ok(())
+}
+
+fn start_agent(lictor: &Path, directory: &Path) -> anyhow::Result<Process> {
+    let host = address(1);
+    let arguments = ["agent".to_owned(), "-dev".to_owned(), format!("-bind={host}"), format!("-client={host}")];
+    let agent = Process::start(lictor, directory, "agent", &host, &arguments)?;
+
+    eventually("the agent has a CA", || get(&agent.http(), "/v1/connect/ca/roots"))?;
+    Ok(agent)
 }
 
 /// Prints the versions of the peers as a table.
@@ -176,6 +214,12 @@ fn print_versions(envoy: &Path, haproxy: &Path) {
     };
     let versions = format!("Envoy {}, HAProxy {}", version(envoy, "--version"), version(haproxy, "-v"));
     println!("\n| what | value |\n|---|---|\n| other proxies | {versions} |");
+}
+
+fn bare_round(pair: &Pair, duration: Duration) -> anyhow::Result<[f64; BARE_ROWS.len()]> {
+    let shape = Shape { connections: 64, response_bytes: SMALL, interval: None, reconnects: false };
+    let (requests, cpu) = pair.measure(|upstream| shape.run(upstream, duration))?;
+    Ok([requests.rate(), cpu / requests.count() * 1e6, requests.failed.into()])
 }
 
 fn grpc_round(pair: &Pair, duration: Duration) -> anyhow::Result<[f64; GRPC_ROWS.len()]> {

@@ -1,6 +1,8 @@
 //! Third-party binaries for comparison tests, unpacked from Debian packages into the cache. Nothing is installed, and
 //! the system's APT sources are not changed.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -9,6 +11,8 @@ use crate::tools;
 
 /// Where Debian keeps its packages.
 const MIRROR: &str = "http://deb.debian.org/debian";
+/// A suite that has only some packages. The others come from `sid`.
+const EXPERIMENTAL: &str = "experimental";
 /// Download timeout.
 const DOWNLOAD_LIMIT: Duration = Duration::from_secs(300);
 
@@ -45,6 +49,27 @@ pub const DNSPERF: Package = Package {
     suite: "bookworm",
     program: "usr/bin/dnsperf",
     libraries: &["libldns3", "libnghttp2-14"],
+};
+
+/// The newest HAProxy that Debian has, with a C library that is new enough for it.
+pub const HAPROXY: Package = Package {
+    name: "haproxy",
+    suite: EXPERIMENTAL,
+    program: "usr/sbin/haproxy",
+    libraries: &[
+        "libc6",
+        "libcrypt1",
+        "libgcc-s1",
+        "libjemalloc2",
+        "liblua5.4-0",
+        "libopentracing-c-wrapper0t64",
+        "libopentracing1",
+        "libpcre2-8-0",
+        "libssl3t64",
+        "libstdc++6",
+        "libzstd1",
+        "zlib1g",
+    ],
 };
 
 /// nginx 1.22.
@@ -97,6 +122,24 @@ impl Package {
         Ok(command)
     }
 
+    /// The path of a script that runs the binary with the package's own dynamic loader and libraries.
+    pub fn launcher(&self, cache: &Path) -> Result<PathBuf, String> {
+        let program = self.program(cache)?;
+        let home = cache.join(self.name);
+        let libraries = home.join(format!("root/usr/lib/{}-linux-gnu", std::env::consts::ARCH));
+
+        let script = format!(
+            "#!/bin/sh\nexec '{0}'/ld-linux-*.so.? --library-path '{0}' '{1}' \"$@\"\n",
+            libraries.display(),
+            program.display()
+        );
+        let path = home.join("launcher");
+        let written =
+            std::fs::write(&path, script).and_then(|()| std::fs::set_permissions(&path, Permissions::from_mode(0o755)));
+        written.map_err(|error| format!("{}: {error}", path.display()))?;
+        Ok(path)
+    }
+
     fn download(&self, home: &Path) -> Result<(), String> {
         let apt = home.join("apt");
         for directory in ["lists/partial", "archives/partial"] {
@@ -104,8 +147,12 @@ impl Package {
         }
         let sources = apt.join("sources.list");
         let keyring = "/usr/share/keyrings/debian-archive-keyring.gpg";
-        std::fs::write(&sources, format!("deb [signed-by={keyring}] {MIRROR} {} main\n", self.suite))
-            .map_err(|error| error.to_string())?;
+        let (suites, wanted) = match self.suite {
+            EXPERIMENTAL => (vec!["sid", EXPERIMENTAL], format!("{}/{EXPERIMENTAL}", self.name)),
+            suite => (vec![suite], self.name.to_owned()),
+        };
+        let lines = suites.iter().map(|suite| format!("deb [signed-by={keyring}] {MIRROR} {suite} main\n"));
+        std::fs::write(&sources, String::from_iter(lines)).map_err(|error| error.to_string())?;
         let options = [
             format!("Dir::Etc::sourcelist={}", sources.display()),
             "Dir::Etc::sourceparts=/dev/null".into(),
@@ -114,7 +161,7 @@ impl Package {
             "APT::Sandbox::User=root".into(),
             "Acquire::Languages=none".into(),
         ];
-        let download: Vec<&str> = ["download", "-q", self.name].iter().chain(self.libraries).copied().collect();
+        let download: Vec<&str> = ["download", "-q", &wanted].iter().chain(self.libraries).copied().collect();
         for verb in [["update", "-q"].as_slice(), &download] {
             let mut command = Command::new("apt-get");
             command.current_dir(home).args(options.iter().flat_map(|option| ["-o", option])).args(verb);

@@ -73,6 +73,9 @@ pub(crate) struct Flags {
     kills: u32,
     #[command(flatten)]
     sizes: mesh::Sizes,
+    /// Exit with 1 if a row cannot be measured, instead of leaving it blank.
+    #[arg(long)]
+    strict: bool,
     /// Also write every single measurement as a line of JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -196,7 +199,11 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         });
         results.write(path, &machine).with_context(|| format!("writing {}", path.display()))?;
     }
+
     // Return any error last, so that partial results are still printed.
+    if flags.strict && results.has_failures() {
+        bail!("not every row was measured");
+    }
     finished
 }
 

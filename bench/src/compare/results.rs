@@ -65,6 +65,10 @@ impl Results {
         self.failures.push(format!("{row} of {} failed: {error:#}", system.name()));
     }
 
+    pub(crate) fn has_failures(&self) -> bool {
+        !self.failures.is_empty()
+    }
+
     fn samples(&self, row: &'static str, system: System) -> &[Sample] {
         self.samples.get(&(row, system)).map_or(&[], Vec::as_slice)
     }

@@ -52,10 +52,12 @@ impl Config<'_> {
             ),
             _ => String::new(),
         };
+        // From 3.3 on, HAProxy would require the request's host in the peer's certificate.
+        let any_host = ".if version_atleast(3.3)\n  default-server no-sni-auto\n.endif";
         let text = format!(
             "global\n  nbthread 1\n  maxconn 8000\n  tune.bufsize {buffer_bytes}\n\
              listen proxy\n  {mode}\n  timeout connect 5s\n  timeout client 5m\n  timeout server 5m\n  \
-             bind {listener} {bind}\n  {rules}\n  server backend {backend} {server}\n"
+             bind {listener} {bind}\n  {rules}\n{any_host}\n  server backend {backend} {server}\n"
         );
         std::fs::write(&path, text)?;
         Ok(path)

@@ -50,6 +50,9 @@ impl Mesh<'_> {
         let upstream: SocketAddr = format!("{host}:{first_port}").parse()?;
         let inbound = SocketAddr::new(upstream.ip(), first_port + 1);
         self.allow(&caller, &service, protocol)?;
+        let http = json!({"SanitizeXForwardedClientCert": protocol == Protocol::BareHttp});
+        self.put("/v1/config", &json!({"Kind": "mesh", "HTTP": http}))?;
+
         // Envoy's default limits are 1,024 connections and requests.
         let limits = json!({"max_connections": 60_000, "max_pending_requests": 60_000});
         let upstreams = json!([{"DestinationName": service, "LocalBindAddress": host, "LocalBindPort": first_port,
@@ -81,7 +84,7 @@ impl Mesh<'_> {
             proxies.push(Process::of(&mut command, self.directory, name, host)?);
         }
         eventually("a request passes both proxies", || match protocol {
-            Protocol::Tcp | Protocol::Http => traffic::open(upstream, 1, 1).map(drop),
+            Protocol::Tcp | Protocol::Http | Protocol::BareHttp => traffic::open(upstream, 1, 1).map(drop),
             Protocol::Grpc => grpc::probe(upstream),
         })?;
         Ok(Pair { upstream, proxies })
