@@ -9,7 +9,8 @@ COPY . .
 # Only lictor-cli is selected: a workspace build would enable the test-only feature `fault-injection`.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
-    cargo rustc -p lictor-cli --bin lictor --release --locked -- -C target-feature=+crt-static \
+    AWS_LC_SYS_NO_JITTER_ENTROPY=1 \
+    cargo rustc -p lictor-cli --features packaged --bin lictor --release --locked -- -C target-feature=+crt-static \
     && install -D -m 0755 target/release/lictor /rootfs/lictor
 # The image has no dynamic loader, so the binary must not request one.
 RUN readelf --program-headers /rootfs/lictor > /tmp/headers && ! grep INTERP /tmp/headers

@@ -18,9 +18,8 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use self::results::Results;
-use crate::process::{self, run};
 use crate::workspace::Workspace;
-use crate::{install, kubernetes, package};
+use crate::{kubernetes, package, process};
 
 /// The name of each step, and its arguments of `lictor-bench`.
 const STEPS: [(&str, &str); 13] = [
@@ -59,15 +58,12 @@ pub(crate) fn run_steps(workspace: &Workspace, options: &BenchOptions) -> Result
     if let Some(reason) = kubernetes::prepare(workspace, false)? {
         bail!("some benchmarks cannot run here, because {reason}: run the others with lictor-bench");
     }
-    install::debian(&["haproxy"], &["haproxy"])?;
-    let shipped = package::native_binary(workspace)?;
+    let (shipped, generator) = package::native_binary_and_bench(workspace)?;
     let directory = workspace.cache.join("bench").join(&package::sha256(&fs::read(&shipped)?)[..12]);
     fs::create_dir_all(&directory)?;
     // Copies, so that another build changes nothing during the run.
     fs::copy(shipped, directory.join("lictor"))?;
-    let packages = ["--package=lictor-cli", "--package=lictor-bench", "--bin=lictor-bench"];
-    run(workspace.cargo().args(["build", "--release", "--locked"]).args(packages))?;
-    fs::copy(workspace.target_directory().join("release/lictor-bench"), directory.join("lictor-bench"))?;
+    fs::copy(generator, directory.join("lictor-bench"))?;
 
     let consul = named_consul_suffix()?;
     let output = |name: &str| {

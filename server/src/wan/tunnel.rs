@@ -202,7 +202,7 @@ impl Tunnel for GossipTunnel {
             self.tasks.spawn(Arc::clone(&self).connect(to, queue));
         }
         if queues.get(&to).is_none_or(|queue| queue.try_send(Bytes::copy_from_slice(packet)).is_err()) {
-            tracing::trace!(%to, "dropped a WAN gossip packet");
+            tracing::debug!(%to, "dropped a WAN gossip packet");
         }
     }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::install;
+use super::pgo::Profile;
 use crate::process::{self, run};
 use crate::workspace::Workspace;
 
@@ -39,25 +39,68 @@ impl Cross {
     }
 }
 
-/// Builds a statically linked `lictor` and returns its path.
-pub(super) fn build(workspace: &Workspace, profile: &str, cross: Option<&Cross>) -> Result<PathBuf> {
-    install::c_toolchain()?;
+/// Returns `cargo SUBCOMMAND` with the settings of a packaged binary. The `Dockerfile` repeats them.
+pub(super) fn cargo(workspace: &Workspace, subcommand: &str, profile: &str) -> Command {
     // Not `--workspace`: feature unification with the tests would enable `fault-injection`.
     let mut command = workspace.cargo();
-    command.args(["rustc", "-p", "lictor-cli", "--bin", "lictor", "--profile", profile, "--locked"]);
-    let mut output = workspace.target_directory();
+    command.args([
+        subcommand,
+        "--package=lictor-cli",
+        "--features=lictor-cli/packaged",
+        "--profile",
+        profile,
+        "--locked",
+    ]);
+    // The kernel seeds the generator instead; see decision 0087.
+    command.env("AWS_LC_SYS_NO_JITTER_ENTROPY", "1");
+    command
+}
+
+/// Builds a statically linked `lictor` and returns its path. `counts` are those for [`super::pgo::PROFILE`].
+pub(super) fn build(
+    workspace: &Workspace,
+    profile: &str,
+    counts: Option<&Profile>,
+    cross: Option<&Cross>,
+) -> Result<PathBuf> {
+    let (mut command, mut output) = last_stage(workspace, "rustc", profile, counts);
+    command.arg("--bin=lictor");
+
     if let Some(Cross { target, compiler }) = cross {
         let linker = format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_"));
         command.args(["--target", target]).env(linker, compiler);
         output.push(target);
     }
     run(command.args(LINK_STATICALLY))?;
-    let directory = match profile {
+
+    let binary = output.join(directory_of(profile)).join("lictor");
+    if let Some(counts) = counts {
+        counts.verify(workspace, &binary)?;
+    }
+    Ok(binary)
+}
+
+/// Builds `lictor-bench` from the crates that [`build`] has compiled, and returns its path.
+pub(super) fn build_bench(workspace: &Workspace, profile: &str, counts: Option<&Profile>) -> Result<PathBuf> {
+    let (mut command, output) = last_stage(workspace, "build", profile, counts);
+    run(command.args(["--package=lictor-bench", "--bin=lictor-bench"]))?;
+    Ok(output.join(directory_of(profile)).join("lictor-bench"))
+}
+
+/// Returns the `cargo SUBCOMMAND` that compiles what is shipped, and its target directory.
+fn last_stage(workspace: &Workspace, subcommand: &str, profile: &str, counts: Option<&Profile>) -> (Command, PathBuf) {
+    match counts {
+        Some(counts) => counts.cargo(workspace, subcommand),
+        None => (cargo(workspace, subcommand, profile), workspace.target_directory()),
+    }
+}
+
+fn directory_of(profile: &str) -> &str {
+    match profile {
         "dev" | "test" => "debug",
         "bench" => "release",
         other => other,
-    };
-    Ok(output.join(directory).join("lictor"))
+    }
 }
 
 /// Returns the OCI name of the binary's architecture; fails unless the binary is statically linked.

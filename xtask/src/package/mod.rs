@@ -8,6 +8,7 @@ mod archive;
 mod binary;
 mod chart;
 mod oci;
+mod pgo;
 pub(crate) mod quickstart;
 
 use std::fs;
@@ -21,8 +22,9 @@ use self::archive::Archive;
 pub(crate) use self::archive::sha256;
 use self::binary::Cross;
 use self::oci::{Contents, Layer, Reference};
-use crate::process;
+use self::pgo::Profile;
 use crate::workspace::Workspace;
+use crate::{install, process};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const PROFILE: &str = "release";
@@ -107,9 +109,17 @@ pub(crate) fn write(workspace: &Workspace, options: &PackageOptions, directory: 
     Ok(Artifacts { image: path("oci.tar"), tarball: path("tar.gz") })
 }
 
-/// Builds the binary that [`write()`] packages by default, and returns its path.
-pub(crate) fn native_binary(workspace: &Workspace) -> Result<PathBuf> {
-    binary::build(workspace, PROFILE, None)
+/// Builds the binary that [`write()`] packages by default, and `lictor-bench`. Returns their paths.
+pub(crate) fn native_binary_and_bench(workspace: &Workspace) -> Result<(PathBuf, PathBuf)> {
+    let counts = prepare(workspace, PROFILE)?;
+    let lictor = binary::build(workspace, PROFILE, counts.as_ref(), None)?;
+    Ok((lictor, binary::build_bench(workspace, PROFILE, counts.as_ref())?))
+}
+
+/// Installs the compilers, and trains if `profile` is the one that needs counts.
+fn prepare(workspace: &Workspace, profile: &str) -> Result<Option<Profile>> {
+    install::c_toolchain()?;
+    if profile == pgo::PROFILE { Profile::of(workspace).map(Some) } else { Ok(None) }
 }
 
 /// Returns the binaries to package, the one for this machine first.
@@ -117,9 +127,16 @@ fn binaries(workspace: &Workspace, options: &PackageOptions) -> Result<Vec<PathB
     if !options.binary.is_empty() {
         return options.binary.iter().map(|path| Ok(std::path::absolute(path)?)).collect();
     }
+
     let cross = if options.native_only { None } else { Cross::detect(workspace)? };
-    let targets = [None].into_iter().chain(cross.as_ref().map(Some));
-    targets.map(|cross| binary::build(workspace, &options.profile, cross)).collect()
+    let counts = prepare(workspace, &options.profile)?;
+
+    let mut paths = vec![binary::build(workspace, &options.profile, counts.as_ref(), None)?];
+    if let Some(cross) = &cross {
+        // The counts match no symbol of another architecture.
+        paths.push(binary::build(workspace, &options.profile, None, Some(cross))?);
+    }
+    Ok(paths)
 }
 
 /// Reads the binaries, and returns each with its architecture.

@@ -266,7 +266,7 @@ impl Driver {
                     if let Some(tunnel) = self.tunnel.to(to) {
                         tunnel.send(to, &bytes);
                     } else if let Err(error) = self.packets.send_to(&bytes, to).await {
-                        tracing::trace!(%to, %error, "failed to send gossip packet");
+                        tracing::debug!(%to, %error, "failed to send gossip packet");
                     }
                     self.core.recycle(bytes);
                 }
