@@ -9,7 +9,7 @@ pub(crate) const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "
 
 /// The scheme by which the client has sent an accepted request: `http` or `https`.
 pub(crate) fn scheme(head: &Head) -> &'static str {
-    let first = head.headers.get("x-forwarded-proto").and_then(|it| it.to_str()?.split(',').next());
+    let first = head.headers.get("x-forwarded-proto").and_then(|value| value.to_str()?.split(',').next());
     let is_https = first.is_some_and(|it| it.trim().eq_ignore_ascii_case("https"));
     if is_https { "https" } else { "http" }
 }

@@ -134,7 +134,7 @@ mod tests {
         ] {
             let mut headers = head(&format!("GET /{sent}")).headers;
             forward(&mut headers, element);
-            let lines: Vec<_> = headers.get_all(&CLIENT_CERT).map(|it| it.to_str().unwrap()).collect();
+            let lines: Vec<_> = headers.get_all(&CLIENT_CERT).map(|line| line.to_str().unwrap()).collect();
             assert_eq!(lines, expected.as_slice());
         }
     }

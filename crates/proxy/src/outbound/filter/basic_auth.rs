@@ -138,7 +138,7 @@ impl PasswordFile {
 
 /// The name and the password (RFC 7617).
 fn credentials(headers: &Headers) -> Option<(String, Vec<u8>)> {
-    let header = headers.get(AUTHORIZATION)?.to_str().filter(|it| it.len() <= HEADER_MAX)?;
+    let header = headers.get(AUTHORIZATION)?.to_str().filter(|header| header.len() <= HEADER_MAX)?;
     let (_, encoded) = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
     let decoded = BASE64_NOPAD.decode(encoded.trim().trim_end_matches('=').as_bytes()).ok()?;
     let colon = decoded.iter().position(|byte| *byte == b':')?;

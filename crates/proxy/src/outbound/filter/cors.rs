@@ -91,7 +91,10 @@ impl Cors {
 
     fn allows(&self, origin: Value<'_>) -> bool {
         let Some(allowed) = &self.origins else { return true };
-        origin.to_str().and_then(Origin::parse).is_some_and(|origin| allowed.iter().any(|it| it.covers(&origin)))
+        origin
+            .to_str()
+            .and_then(Origin::parse)
+            .is_some_and(|origin| allowed.iter().any(|listed| listed.covers(&origin)))
     }
 }
 

@@ -84,7 +84,7 @@ impl Denial {
             self.as_grpc(&mut response.head.headers);
         } else {
             response.head.status = self.status;
-            response.body = Some(self.body).filter(|it| !it.is_empty());
+            response.body = Some(self.body).filter(|body| !body.is_empty());
         }
         Stop::Response(Box::new(response::local(Arc::clone(exchange), response)))
     }

@@ -255,7 +255,7 @@ fn peer(address: IpAddr, port: u16) -> Peer {
 
 fn describe(head: &Head, scheme: &str, listed: &[HeaderName], body: Bytes) -> HttpRequest {
     let joined = |name: &HeaderName| {
-        let values = head.headers.get_all(name).map(|it| String::from_utf8_lossy(it.as_bytes()));
+        let values = head.headers.get_all(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
         values.collect::<Vec<_>>().join(if name == COOKIE { "; " } else { "," })
     };
     let (method, path, host) = (head.method.to_string(), head.uri.to_string(), joined(&HOST));
