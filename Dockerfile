@@ -1,4 +1,4 @@
-# Builds the image that `cargo xtask package` writes without a container engine; change both together.
+# Builds the image that `cargo xtask package --profile release` writes without a container engine; change both together.
 #
 #   docker build --tag lictor:0.5.0 .
 

@@ -14,7 +14,8 @@ case " $* " in
 esac
 
 if [ -n "${LICTOR_PGO_PROFILE-}" ]; then
-    exec "$@" -C "profile-use=$LICTOR_PGO_PROFILE"
+    # Functions that the first stage left unoptimised have other branches. Their counts are dropped, each with a warning.
+    exec "$@" -C "profile-use=$LICTOR_PGO_PROFILE" -C llvm-args=-no-pgo-warn-mismatch
 fi
 
 # The counters are inserted before the link, so this stage can skip its optimisation.

@@ -11,7 +11,7 @@ jobs:
   # Uses no cache, so that the artifacts depend on the tagged sources alone. The runner's image has rustup and helm.
   package:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v6
         with:

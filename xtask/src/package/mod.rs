@@ -27,7 +27,7 @@ use crate::workspace::Workspace;
 use crate::{install, process};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const PROFILE: &str = "release";
+const PROFILE: &str = pgo::PROFILE;
 const REPOSITORY: &str = "lictor";
 /// Mozilla's roots on Debian and Alpine. Unlike the system bundle, they exclude the build machine's private CAs.
 const MOZILLA_ROOTS: &str = "/usr/share/ca-certificates/mozilla";
@@ -41,7 +41,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
 /// The options of `cargo xtask package`.
 #[derive(Args)]
 pub(crate) struct PackageOptions {
-    /// The Cargo profile to build with.
+    /// The Cargo profile to build with. `image` compiles twice, with a training between; `release` compiles once.
     #[arg(long, default_value = PROFILE)]
     profile: String,
     /// Packages this statically linked binary instead of building one. Repeat it for another architecture; the first
