@@ -19,7 +19,7 @@ use clap::builder::PossibleValuesParser;
 
 use self::results::Results;
 use crate::workspace::Workspace;
-use crate::{kubernetes, package, process};
+use crate::{install, kubernetes, package, process};
 
 /// The name of each step, and its arguments of `lictor-bench`.
 const STEPS: [(&str, &str); 13] = [
@@ -39,6 +39,8 @@ const STEPS: [(&str, &str); 13] = [
 ];
 /// The steps that run Consul.
 const CONSUL_STEPS: [&str; 2] = ["compare", "dns"];
+/// The step that runs etcd.
+const ETCD_STEP: &str = "compare";
 /// Names a newer Consul than Debian's. `tests/src/consul.rs` reads it for `lictor-bench`.
 const CONSUL_VARIABLE: &str = "LICTOR_CONSUL";
 const PAGE: &str = "docs/explanation/performance.md";
@@ -84,7 +86,7 @@ pub(crate) fn run_steps(workspace: &Workspace, options: &BenchOptions) -> Result
     let mut failed = Vec::new();
     for (at, (name, arguments)) in due.iter().enumerate() {
         println!("==> {} of {}: lictor-bench {arguments}", at + 1, due.len());
-        if let Err(error) = run_step(workspace, &directory, arguments, &output(name)) {
+        if let Err(error) = run_step(workspace, &directory, name, arguments, &output(name)) {
             eprintln!("xtask: {name}: {error:#}");
             failed.push(*name);
         }
@@ -111,13 +113,17 @@ fn named_consul_suffix() -> Result<String> {
 }
 
 /// Progress goes to the terminal, and the tables to `output`.
-fn run_step(workspace: &Workspace, directory: &Path, arguments: &str, output: &Path) -> Result<()> {
-    let started = Instant::now();
-    let partial = output.with_extension("partial");
+fn run_step(workspace: &Workspace, directory: &Path, name: &str, arguments: &str, output: &Path) -> Result<()> {
     let mut command = Command::new(directory.join("lictor-bench"));
     command.current_dir(&workspace.root).env("LICTOR_CACHE", &workspace.cache).args(arguments.split(' '));
     // The default directory may be a tmpfs.
     command.arg("--directory").arg(directory);
+    if name == ETCD_STEP {
+        command.arg("--etcd").arg(install::etcd(workspace)?);
+    }
+
+    let started = Instant::now();
+    let partial = output.with_extension("partial");
     let status = command.stdin(Stdio::null()).stdout(fs::File::create(&partial)?).status()?;
     println!("{}    {} s", fs::read_to_string(&partial)?, started.elapsed().as_secs());
     ensure!(status.success(), "lictor-bench failed with {status}");

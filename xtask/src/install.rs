@@ -12,6 +12,7 @@ use crate::workspace::Workspace;
 
 const ACTIONLINT_VERSION: &str = "1.7.12";
 const CARGO_DENY_VERSION: &str = "0.19.0";
+const ETCD_VERSION: &str = "3.7.5";
 const HELM_VERSION: &str = "4.2.0";
 const MDBOOK_VERSION: &str = "0.5.2";
 const OTEL_TUI_VERSION: &str = "0.7.1";
@@ -113,6 +114,29 @@ pub(crate) fn actionlint(workspace: &Workspace) -> Result<PathBuf> {
     let mut install = Command::new(go(workspace)?);
     install.current_dir(&workspace.cache).env("GOBIN", compiled.with_file_name(""));
     run(install.args(["install", &format!("github.com/rhysd/actionlint/cmd/actionlint@v{ACTIONLINT_VERSION}")]))?;
+    Ok(compiled)
+}
+
+/// Returns the path of a current etcd, compiled from its Go module. Debian and conda-forge have only old releases.
+pub(crate) fn etcd(workspace: &Workspace) -> Result<PathBuf> {
+    const MODULE: &str = "go.etcd.io/etcd/server/v3";
+
+    let directory = workspace.cache.join(format!("tools/etcd-{ETCD_VERSION}-source"));
+    let compiled = directory.join("etcd");
+    if compiled.exists() {
+        return Ok(compiled);
+    }
+
+    // `go install` rejects etcd's module, which replaces others. As a dependency, its replacements are ignored.
+    fs::create_dir_all(&directory)?;
+    fs::write(directory.join("go.mod"), "module etcd\n")?;
+
+    let go = go(workspace)?;
+    let release = format!("{MODULE}@v{ETCD_VERSION}");
+    for arguments in [["get", &release].as_slice(), &["build", "-trimpath", "-o", "etcd", MODULE]] {
+        let mut command = Command::new(&go);
+        run(command.current_dir(&directory).env("CGO_ENABLED", "0").env("GOWORK", "off").args(arguments))?;
+    }
     Ok(compiled)
 }
 

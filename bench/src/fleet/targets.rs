@@ -55,7 +55,7 @@ pub(super) const REAL_CALLS: Measure =
     measure("failed_calls", "allowed calls between sidecar processes that fail", "", 0).at_most(0.0);
 pub(super) const REAL_DENIALS: Measure = measure("passed_calls", "denied calls that pass", "", 0).at_most(0.0);
 
-pub(super) const IDLE_CORES: Measure = measure("cores", "CPU of the three servers", "cores", 3).at_most(0.3);
+pub(super) const IDLE_CORES: Measure = measure("cores", "CPU of the three servers", "cores", 3).at_most(0.25);
 pub(super) const IDLE_CPU: Measure = measure("cpu", "server CPU per sidecar", "µs/s", 0).flat();
 pub(super) const IDLE_MEMORY: Measure = measure("memory", "memory of the three servers per sidecar", "kB", 0).flat();
 pub(super) const IDLE_BYTES: Measure = measure("bytes", "bytes per sidecar", "B/s", 0).flat();
