@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use lictor_tests::process::{lictor, next_address};
-use lictor_tests::{Agent, eventually, http};
+use lictor_tests::{Agent, eventually, http, sized};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -16,12 +16,6 @@ use tokio::task::JoinSet;
 use crate::callgrind::{Callgrind, START_LIMIT};
 use crate::grpc;
 
-/// Maximum instructions per request, outbound and inbound together.
-const BUDGET: u64 = 128_000;
-/// The same without `x-forwarded-client-cert`.
-const BUDGET_WITHOUT_CERTIFICATE: u64 = 124_000;
-const BUDGET_PER_HEADER: u64 = 3_000;
-const BUDGET_OF_GRPC: u64 = 320_000;
 const ALLOCATIONS_MAX: u64 = 30;
 const WARM_UP: u64 = 100;
 const REQUESTS: u64 = 2_000;
@@ -81,12 +75,13 @@ async fn requests_stay_within_their_instruction_budgets() {
     let (long, _) = per_request(&mut |times| Box::pin(get(upstream.clone(), FURTHER_HEADERS, times))).await;
     let (call, _) = per_request(&mut |times| Box::pin(grpc::call(upstream.clone(), times))).await;
 
+    // The budgets are for outbound and inbound together.
     let results = [
-        ("HTTP request", usual, "instructions", BUDGET),
-        ("HTTP request without the certificate header", bare, "instructions", BUDGET_WITHOUT_CERTIFICATE),
+        ("HTTP request", usual, "instructions", sized(128_000, 63_000)),
+        ("HTTP request without the certificate header", bare, "instructions", sized(124_000, 60_000)),
         ("HTTP request without the certificate header", allocations, "allocations", ALLOCATIONS_MAX),
-        ("each further header", (long - bare) / FURTHER_HEADERS, "instructions", BUDGET_PER_HEADER),
-        ("gRPC call", call, "instructions", BUDGET_OF_GRPC),
+        ("each further header", (long - bare) / FURTHER_HEADERS, "instructions", sized(3_000, 1_300)),
+        ("gRPC call", call, "instructions", sized(320_000, 160_000)),
     ];
     for (what, count, unit, budget) in results {
         println!("summary: {what}: {count} {unit}, at most {budget}");

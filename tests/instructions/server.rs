@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use lictor_client::Client;
 use lictor_tests::process::next_address;
-use lictor_tests::{Agent, eventually};
+use lictor_tests::{Agent, eventually, sized};
 
 use crate::callgrind::{Callgrind, Count, START_LIMIT};
 
@@ -47,15 +47,17 @@ impl Operation {
     fn calls(self, times: u64) -> u64 {
         if self == Self::Put { times } else { times * CHEAP }
     }
-}
 
-/// Maximum instructions per operation.
-const BUDGETS: [(Operation, u64); 4] = [
-    (Operation::Put, 1_020_000),
-    (Operation::Get, 64_000),
-    (Operation::HealthRead, 62_000),
-    (Operation::DnsAnswer, 5_200),
-];
+    /// Returns the maximum of instructions per operation.
+    fn budget(self) -> u64 {
+        match self {
+            Self::Put => sized(1_020_000, 135_000),
+            Self::Get => sized(64_000, 28_000),
+            Self::HealthRead => sized(62_000, 28_000),
+            Self::DnsAnswer => sized(5_200, 2_400),
+        }
+    }
+}
 
 /// A server that runs under callgrind.
 struct Counted {
@@ -160,7 +162,8 @@ async fn operations_stay_within_instruction_budgets() {
     let background = idle.instructions / idle.seconds;
     println!("summary: {background:.0} instructions a second by the clock");
     let mut over_budget = Vec::new();
-    for (operation, budget) in BUDGETS {
+    for operation in [Operation::Put, Operation::Get, Operation::HealthRead, Operation::DnsAnswer] {
+        let budget = operation.budget();
         server.run(operation, FEW).await;
         server.count();
         server.run(operation, MANY).await;

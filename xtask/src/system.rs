@@ -68,7 +68,11 @@ pub(crate) fn histories(context: &Context) -> Result<Outcome> {
 
 pub(crate) fn instructions(context: &Context) -> Result<Outcome> {
     install::debian(&["valgrind"], &["valgrind"])?;
-    serially(&mut system_test(context, "instructions")?)
+    let mut command = system_test(context, "instructions")?;
+    if context.options.full {
+        command.env("LICTOR_BINARY", &release(context)?.binary);
+    }
+    serially(&mut command)
 }
 
 pub(crate) fn package(context: &Context) -> Result<Outcome> {
