@@ -14,7 +14,7 @@ case " $* " in
 esac
 
 if [ -n "${LICTOR_PGO_PROFILE-}" ]; then
-    # Functions that the first stage left unoptimised have other branches. Their counts are dropped, each with a warning.
+    # Functions that the first stage left unoptimised have other branches. LLVM would warn of each that it skips.
     exec "$@" -C "profile-use=$LICTOR_PGO_PROFILE" -C llvm-args=-no-pgo-warn-mismatch
 fi
 

@@ -33,10 +33,11 @@ impl Profile {
     /// Returns the profile of the checkout's code. The last training is reused while its binary is the same, so that
     /// the optimised build stays valid.
     pub(super) fn of(workspace: &Workspace) -> Result<Self> {
-        // It can fail quickly, unlike the build.
+        // These can fail quickly, unlike the build.
         let profdata = llvm_profdata(workspace)?;
-
         let directory = workspace.target_directory().join("instrumented");
+        reject_tmpfs(&directory)?;
+
         let mut build = wrapped(workspace, "build", &directory);
         run(build.args(["--package=lictor-bench", "--bin=lictor-bench", "--bin=lictor"]))?;
 
@@ -82,6 +83,19 @@ impl Profile {
         }
         Ok(())
     }
+}
+
+/// The training verifies that the servers' writes reach a disk.
+fn reject_tmpfs(directory: &Path) -> Result<()> {
+    fs::create_dir_all(directory).with_context(|| format!("failed to create {}", directory.display()))?;
+
+    let file_system = process::stdout(Command::new("stat").args(["-f", "-c", "%T"]).arg(directory))?;
+    ensure!(
+        file_system.trim() != "tmpfs",
+        "the training needs a disk, and {} is on a tmpfs; move LICTOR_CACHE or CARGO_TARGET_DIR, or pass `--profile release`",
+        directory.display()
+    );
+    Ok(())
 }
 
 fn optimised_directory(workspace: &Workspace) -> PathBuf {
