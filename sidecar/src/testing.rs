@@ -63,6 +63,8 @@ struct FakeState {
     /// Responses that the test has set, newest last.
     responses: Vec<(Query, Answer)>,
     signatures_to_refuse: usize,
+    /// How long a leave waits before it is read.
+    leave_delay: Duration,
     /// The protocol of every service; empty for TCP.
     protocol: String,
     /// The roots before the last rotations.
@@ -296,6 +298,10 @@ impl Servers {
         self.state.lock().signatures_to_refuse = count;
     }
 
+    pub(crate) fn delay_leaves(&self, delay: Duration) {
+        self.state.lock().leave_delay = delay;
+    }
+
     /// Sets the lifetime of future leaf certificates. The default is one hour.
     pub(crate) fn set_leaf_lifetime(&self, lifetime: Duration) {
         *self.leaf_lifetime.lock() = lifetime;
@@ -461,6 +467,11 @@ impl Datacenter for Servers {
     fn operate<'a>(&'a self, token: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         Box::pin(async move {
             self.reachable()?;
+            if matches!(operation, Operation::Leave(_)) {
+                let delay = self.state.lock().leave_delay;
+                tokio::time::sleep(delay).await;
+            }
+
             self.state.lock().operations.push(operation.clone());
             match operation {
                 Operation::SignLeaf(request) => {

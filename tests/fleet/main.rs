@@ -116,6 +116,15 @@ fn has_namespaces() -> bool {
     probe.map_err(|reason| skipped("network namespaces", &reason)).is_ok()
 }
 
+/// The 2,000 simulated sidecars saturate the cores, so that each needs seconds to write its goodbye.
+#[test]
+fn mass_stop_leaves_no_node() {
+    if has_namespaces() {
+        let run = Run::of(sized(70, 2_000), &binary("LICTOR_BINARY"), &["--phases=stop"]);
+        run.assert_within_target(&[("stop", "nodes_left")]);
+    }
+}
+
 #[test]
 fn mass_stop_while_the_servers_are_frozen_leaves_no_node() {
     if has_namespaces() {

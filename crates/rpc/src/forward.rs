@@ -16,6 +16,7 @@ mod contact;
 mod extension;
 mod keepalive;
 pub mod keepalive_batch;
+mod leave;
 mod link;
 mod pool;
 mod remote_dc;
@@ -105,7 +106,7 @@ pub struct Forwarder {
     /// Stopped by a leave.
     keepalive_tasks: Tasks,
     /// Leads to the keepalive task, while one runs.
-    leave_requests: Mutex<Option<tokio::sync::mpsc::Sender<keepalive::LeaveRequest>>>,
+    leave_requests: Mutex<Option<tokio::sync::mpsc::Sender<leave::LeaveRequest>>>,
     /// How often users' requests may leave a server that is only slow.
     retry_budget: TokenBucket,
     own: DatacenterRoute,

@@ -119,6 +119,8 @@ struct Shared {
     deps: ClientDeps,
     tls: Tls,
     drain: Drain,
+    /// The start of the pod's termination grace period.
+    drain_began: OnceLock<tokio::time::Instant>,
     step: watch::Sender<Step>,
     metrics: Metrics,
     /// Tasks that are safe to cancel: certificate renewal, intention and endpoint watches, and boot.
@@ -379,6 +381,7 @@ impl Shared {
             deps,
             tls,
             drain: Drain::new(),
+            drain_began: OnceLock::new(),
             step: watch::Sender::new(Step::LoggingIn),
             metrics,
             background_tasks: Tasks::new(),

@@ -225,8 +225,41 @@ async fn sidecars_log_in_register_proxy_and_deregister() {
     web.stop(LIMIT).await;
     api.stop(LIMIT).await;
     assert!(servers.registered().is_empty());
-    let leave_count = servers.operations().into_iter().filter(|it| matches!(it, Operation::Leave(_))).count();
-    assert_eq!(leave_count, 2);
+    assert_eq!(leave_count(&servers), 2);
+    assert!(tasks.stop(LIMIT).await);
+}
+
+fn leave_count(servers: &Servers) -> usize {
+    servers.operations().iter().filter(|operation| matches!(operation, Operation::Leave(_))).count()
+}
+
+#[tokio::test]
+async fn slow_leave_gets_the_time_that_the_drain_has_left() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    let server = FakeServer::open(&servers, &tasks).await;
+    let web = start(settings(&server, "web", application(&tasks).await)).await;
+    servers.delay_leaves(Duration::from_secs(4));
+
+    web.stop(LIMIT).await;
+
+    assert_eq!(leave_count(&servers), 1);
+    assert!(tasks.stop(LIMIT).await);
+}
+
+/// The kubelet sends the signal long after the hook, and counts the grace period from the hook.
+#[tokio::test]
+async fn slow_leave_gets_no_time_that_has_passed_since_the_drain_began() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    let server = FakeServer::open(&servers, &tasks).await;
+    let drain_limit = Duration::from_secs(5);
+    let web = start(SidecarSettings { drain_limit, ..settings(&server, "web", application(&tasks).await) }).await;
+    servers.delay_leaves(Duration::from_secs(4));
+
+    web.drain().await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    web.stop(LIMIT).await;
+
+    assert_eq!(leave_count(&servers), 0);
     assert!(tasks.stop(LIMIT).await);
 }
 

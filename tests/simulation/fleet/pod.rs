@@ -16,7 +16,7 @@ use lictor_types::query::IntentionMatch;
 use lictor_types::rpc::{ReadRequest, Request, RequestBody, Response};
 use lictor_types::{Answer, Block, Consistency, Credential, Index, Member, Operation, Query, QueryOptions, Read};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::seconds;
 use crate::network::{Host, Network};
@@ -101,16 +101,21 @@ impl Pod {
         *self.last_intention.lock()
     }
 
-    /// Stops as a sidecar does, which waits 2 s for its leave. Returns whether that was acknowledged.
+    /// Stops as a sidecar does whose drain has left it no time.
     pub(super) async fn stop(&self) -> bool {
+        self.stop_within(seconds(2)).await
+    }
+
+    /// Stops as a sidecar does that has `limit` for its leave. Returns whether that was acknowledged.
+    pub(super) async fn stop_within(&self, limit: Duration) -> bool {
         let (agent, forwarder) = self.agent.as_ref().zip(self.forwarder.as_ref()).expect("a current pod");
         agent.local.stop(seconds(2)).await;
 
         let node = self.name.parse().expect("a legal name");
-        let left = timeout(seconds(2), forwarder.leave(&Credential::anonymous(), node)).await;
+        let left = forwarder.leave_within(&Credential::anonymous(), node, limit).await;
         // The kernel delivers what was written, and then closes the connections.
         self.tasks.cancel();
-        left == Ok(Ok(()))
+        left.is_ok()
     }
 
     /// kill -9: the kernel closes its connections.

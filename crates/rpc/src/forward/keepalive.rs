@@ -1,4 +1,4 @@
-//! The task that chooses an agent's server and proves to it that the agent is alive, and the graceful leave.
+//! The task that chooses an agent's server and proves to it that the agent is alive.
 //!
 //! Invariants
 //! - It has one server, and tries at most one other at a time.
@@ -9,20 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_runtime::Backoff;
-use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
-use lictor_types::{ApiError, Credential, Member, NodeName};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until, timeout};
+use lictor_types::{Credential, Member};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 
 use super::contact::Choice;
 use super::keepalive_batch::Keepalive;
+use super::leave::LeaveRequest;
 use super::link::{Acknowledgement, Event, Link, is_pod};
 use super::reported::Reported;
 use super::{Forwarder, completion, no_servers};
 use crate::connection::RpcError;
-use crate::datacenter::Datacenter;
-use crate::heartbeats::Goodbye;
 
 /// Interval between keepalives.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -39,13 +37,6 @@ const RETRY_SPREAD_MAX: Duration = Duration::from_secs(10);
 const SETTLED_AFTER: usize = 3;
 /// Timeout of the request whether a server has a leader.
 const STATUS_LIMIT: Duration = Duration::from_secs(2);
-/// Timeout of a graceful leave.
-const LEAVE_LIMIT: Duration = Duration::from_secs(3);
-/// The part of that timeout spent waiting for an in-flight keepalive.
-const LAST_KEEPALIVE_LIMIT: Duration = Duration::from_secs(1);
-
-/// Is sent a value once the agent has left on its heartbeat stream, and is dropped if it cannot.
-pub(super) type LeaveRequest = oneshot::Sender<()>;
 
 /// Returns the maximum retry delay while no server is reachable, for a cluster of `members` agents.
 pub fn retry_spread(members: usize) -> Duration {
@@ -84,36 +75,6 @@ impl Forwarder {
             acknowledged: 0,
         };
         self.keepalive_tasks.spawn(task.run());
-    }
-
-    /// Leaves gracefully and stops sending keepalives.
-    ///
-    /// # Errors
-    /// No server acknowledged the leave; the member will be marked as failed.
-    pub async fn leave(&self, credential: &Credential, node: NodeName) -> Result<(), ApiError> {
-        let graceful_leave = async {
-            if self.leave_on_stream().await {
-                return Ok(());
-            }
-
-            // A keepalive that arrived after the leave would revive the member, which would then be marked as failed.
-            let _no_keepalive = timeout(LAST_KEEPALIVE_LIMIT, self.keepalive_lock.write()).await;
-            self.keepalive_tasks.stop(LAST_KEEPALIVE_LIMIT).await;
-            self.contact.set(Choice::Unmonitored);
-            self.operate(credential, Operation::Leave(node)).await.map(drop)
-        };
-        match timeout(LEAVE_LIMIT, graceful_leave).await {
-            Ok(result) => result,
-            Err(_) => Err(ApiError::new(ErrorKind::Uncertain, "graceful leave timed out: no server acknowledged it")),
-        }
-    }
-
-    /// A slow server cancels a call whose caller has exited, but still reads the stream to its end.
-    async fn leave_on_stream(&self) -> bool {
-        let Some(requests) = self.leave_requests.lock().take() else { return false };
-        let (request, has_left) = oneshot::channel();
-
-        requests.try_send(request).is_ok() && has_left.await.is_ok()
     }
 
     /// Tries one of the other servers, a different one in each `round`, and advises it if it has contact with the
@@ -172,13 +133,21 @@ impl KeepaliveTask {
     async fn leave(mut self, link: Link, request: LeaveRequest) {
         // The candidate's first keepalive may reach the leader after the leave, and only its own server can undo that.
         if let Some(candidate) = self.candidate.take() {
-            self.forwarder.keepalive_tasks.spawn(candidate.retire(Goodbye::Leaving));
+            self.forwarder.keepalive_tasks.spawn(self.leave_through(candidate, request.clone()));
         }
 
-        if link.leave().await {
-            self.forwarder.contact.set(Choice::Unmonitored);
-            // The caller may have timed out.
-            let _ = request.send(());
+        self.leave_through(link, request).await;
+    }
+
+    fn leave_through(&self, link: Link, request: LeaveRequest) -> impl Future<Output = ()> + use<> {
+        let forwarder = Arc::clone(&self.forwarder);
+
+        async move {
+            if link.leave().await {
+                forwarder.contact.set(Choice::Unmonitored);
+                // The caller may have timed out, or have the other link's confirmation.
+                let _ = request.try_send(());
+            }
         }
     }
 
@@ -341,7 +310,7 @@ impl KeepaliveTask {
 
     fn retire(&self, link: Option<Link>) {
         if let Some(link) = link {
-            self.forwarder.keepalive_tasks.spawn(link.retire(Goodbye::Moving));
+            self.forwarder.keepalive_tasks.spawn(link.retire());
         }
     }
 

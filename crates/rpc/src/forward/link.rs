@@ -25,7 +25,7 @@ use lictor_types::address_table::POD_UID_META;
 
 /// Timeout of a keepalive. It is far above the servers' hold, and only ends the call.
 const KEEPALIVE_LIMIT: Duration = Duration::from_secs(20);
-/// How long a stream stays open after its goodbye. Closing it discards what is not yet written.
+/// How long a retired stream stays open after its goodbye. Closing it discards what is not yet written.
 const GOODBYE_LIMIT: Duration = Duration::from_secs(2);
 
 /// What happens on a link.
@@ -38,7 +38,7 @@ pub(super) enum Event {
     Changed(Box<Versions>),
     /// The server responds, but the leader may not hear of this agent through it.
     Unavailable(ApiError),
-    /// The leader has accepted the leave.
+    /// The leader has accepted the leave. No event follows.
     Left,
     /// The last event.
     Lost(RpcError),
@@ -90,20 +90,20 @@ impl Link {
     }
 
     /// Closes it in a manner that the server does not take for a crash.
-    pub(super) async fn retire(mut self, goodbye: Goodbye) {
+    pub(super) async fn retire(mut self) {
         if self.stream.is_open.load(Ordering::Relaxed) {
-            let _either = timeout(GOODBYE_LIMIT, self.say(goodbye)).await;
+            let _either = timeout(GOODBYE_LIMIT, self.say(Goodbye::Moving)).await;
         }
     }
 
-    /// Whether [`Self::leave`] has any effect.
+    /// Whether its server has announced that it carries out [`Self::leave`].
     pub(super) fn takes_leave(&self) -> bool {
         self.stream.takes_leave.load(Ordering::Relaxed)
     }
 
-    /// Leaves the datacenter through this server. Returns false if the stream ends without a confirmation.
+    /// Leaves the datacenter through this server. Returns false if no stream is open, or it ends without a confirmation.
     pub(super) async fn leave(mut self) -> bool {
-        self.say(Goodbye::Leaving).await
+        self.stream.is_open.load(Ordering::Relaxed) && self.say(Goodbye::Leaving).await
     }
 
     /// Runs the stream to its end, and returns whether the server has confirmed a leave.

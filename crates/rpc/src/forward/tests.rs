@@ -486,6 +486,21 @@ async fn keepalives_stay_with_busy_server() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn leave_is_repeated_after_the_hold_timeout_while_servers_are_slow() {
+    let fixture = fixture(Behaviour::Hangs, Behaviour::Hangs);
+    let anonymous = Credential::anonymous();
+    let recover = async {
+        tokio::time::sleep(HOLD * 2).await;
+        *fixture.servers[1].mood.lock() = Behaviour::Serves;
+    };
+
+    let (left, ()) = tokio::join!(fixture.forwarder.leave_within(&anonymous, "n1".parse().unwrap(), HOLD * 3), recover);
+
+    assert_eq!(left, Ok(()));
+    assert!(fixture.servers[1].before_leave.lock().is_some());
+}
+
+#[tokio::test(start_paused = true)]
 async fn leave_waits_for_in_flight_keepalive() {
     let fixture = fixture(Behaviour::Dawdles, Behaviour::Dawdles);
     fixture.forwarder.keep_alive(Credential::anonymous(), member());

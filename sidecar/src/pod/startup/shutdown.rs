@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_proxy::inbound::Phase;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::{Shared, Sidecar};
 use crate::pod::drain;
@@ -15,6 +15,8 @@ use crate::pod::handover::{self, HANDOVER_LIMIT};
 const HELD_GRACE: Duration = Duration::from_millis(1500);
 /// Timeout for each group of tasks to stop.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
+/// The time for the leave after a drain that has taken all of its own.
+const LEAVE_LIMIT_MIN: Duration = Duration::from_secs(2);
 
 impl Sidecar {
     /// Deregisters, stops accepting inbound connections, and returns once open ones have closed or the drain timeout
@@ -43,11 +45,10 @@ impl Sidecar {
             member.agent.local.stop(STOP_LIMIT).await;
 
             let token = member.watcher.token();
-            let leaving = member.forwarder.leave(&token, shared.settings.node.clone());
-            match timeout(STOP_LIMIT, leaving).await {
-                Ok(Ok(())) => tracing::info!("left the datacenter"),
-                Ok(Err(error)) => tracing::warn!(%error, "graceful leave failed"),
-                Err(_) => tracing::warn!("graceful leave timed out"),
+            let limit = shared.leave_limit(deadline);
+            match member.forwarder.leave_within(&token, shared.settings.node.clone(), limit).await {
+                Ok(()) => tracing::info!("left the datacenter"),
+                Err(error) => tracing::warn!(%error, "graceful leave failed"),
             }
         }
 
@@ -60,10 +61,18 @@ impl Sidecar {
 }
 
 impl Shared {
+    /// The leave gets what the drain has left of its limit, which ends before the kubelet kills the sidecar.
+    fn leave_limit(&self, stop_deadline: Instant) -> Duration {
+        let draining_for = self.drain_began.get().map_or(Duration::ZERO, Instant::elapsed);
+        let unused = self.settings.drain_limit.saturating_sub(draining_for);
+
+        unused.min(stop_deadline.saturating_duration_since(Instant::now())).max(LEAVE_LIMIT_MIN)
+    }
+
     /// Runs the drain once it is requested.
     pub(super) async fn leave(self: Arc<Self>) {
         self.drain.reached(Phase::Leaving).await;
-        let began = Instant::now();
+        let began = *self.drain_began.get_or_init(Instant::now);
         let limit = self.settings.drain_limit;
         let is_held = self.pod.config.holds_application;
         let member = self.member.get();

@@ -119,7 +119,8 @@ impl Heartbeats {
         while let Some(notice) = notices.message().await.map_err(|status| connection.failure(&status))? {
             if notice.has_left {
                 self.emit(Event::Left).await;
-                continue;
+                // The end of the stream follows in the same read. Reporting it would overtake the queued event.
+                return std::future::pending().await;
             }
             self.stream.takes_leave.fetch_or(notice.takes_leave, Ordering::Relaxed);
 
