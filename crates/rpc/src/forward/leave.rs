@@ -1,7 +1,7 @@
 //! The graceful leave: a goodbye on the heartbeat stream, or else a call.
 //!
-//! Invariant: only a server's confirmation ends the wait early. An agent that waits for a core may need many seconds to
-//! write its goodbye, and its exit discards what is not yet written.
+//! An agent that waits for a core may need many seconds to write its goodbye, and its exit discards what is not yet
+//! written. So it waits for a server's confirmation, and its timeout allows for the time in which it did not run.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use lictor_types::error::ErrorKind;
 use lictor_types::rpc::Operation;
 use lictor_types::{ApiError, Credential, NodeName};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::contact::Choice;
 use super::{Forwarder, KEEPALIVE_INTERVAL};
@@ -21,6 +21,9 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(3);
 const LIMIT_MAX: Duration = Duration::from_secs(30);
 /// How long only the stream is used. An agent gives a slow server as long before it tries another for its heartbeats.
 const STREAM_ONLY: Duration = KEEPALIVE_INTERVAL.saturating_mul(2);
+/// The part of a timeout that passes only while the agent runs, and the steps in which it is counted.
+const RUNNING_TIME_MIN: Duration = Duration::from_secs(2);
+const RUNNING_TIME_STEPS: u32 = 20;
 
 /// Is sent a value when a server confirms a goodbye, and is closed once no stream can.
 pub(super) type LeaveRequest = mpsc::Sender<()>;
@@ -60,9 +63,12 @@ impl Forwarder {
             }
         };
 
-        match timeout(limit, graceful_leave).await {
-            Ok(result) => result,
-            Err(_) => Err(ApiError::new(ErrorKind::Uncertain, "graceful leave timed out: no server acknowledged it")),
+        tokio::select! {
+            biased;
+            result = graceful_leave => result,
+            _either = timeout(LIMIT_MAX, expiry(limit)) => {
+                Err(ApiError::new(ErrorKind::Uncertain, "graceful leave timed out: no server acknowledged it"))
+            }
         }
     }
 
@@ -95,4 +101,17 @@ impl Forwarder {
             }
         }
     }
+}
+
+/// Completes after `limit`, or later if timers are late. Each step lets the agent's other tasks run once, however long
+/// that takes.
+async fn expiry(limit: Duration) {
+    let deadline = Instant::now() + limit;
+
+    let step = limit.min(RUNNING_TIME_MIN) / RUNNING_TIME_STEPS;
+    for _ in 0..RUNNING_TIME_STEPS {
+        sleep(step).await;
+    }
+
+    sleep_until(deadline).await;
 }

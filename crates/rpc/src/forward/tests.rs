@@ -501,6 +501,28 @@ async fn leave_is_repeated_after_the_hold_timeout_while_servers_are_slow() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn leave_does_not_time_out_while_the_agent_waits_for_a_core() {
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    let anonymous = Credential::anonymous();
+    let mut leave = std::pin::pin!(fixture.forwarder.leave(&anonymous, "n1".parse().unwrap()));
+    assert!(futures_util::FutureExt::now_or_never(&mut leave).is_none());
+
+    tokio::time::advance(Duration::from_secs(5)).await;
+
+    assert_eq!(leave.await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leave_times_out_at_its_limit() {
+    let fixture = fixture(Behaviour::Hangs, Behaviour::Hangs);
+    let began = Instant::now();
+
+    let left = fixture.forwarder.leave_within(&Credential::anonymous(), "n1".parse().unwrap(), HOLD * 3).await;
+
+    assert_eq!((left.unwrap_err().kind, began.elapsed()), (ErrorKind::Uncertain, HOLD * 3));
+}
+
+#[tokio::test(start_paused = true)]
 async fn leave_waits_for_in_flight_keepalive() {
     let fixture = fixture(Behaviour::Dawdles, Behaviour::Dawdles);
     fixture.forwarder.keep_alive(Credential::anonymous(), member());
