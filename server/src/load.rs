@@ -12,6 +12,8 @@ use crate::datacenter::ServerDatacenter;
 const TICK: Duration = Duration::from_millis(100);
 /// A longer time between two ticks means that requests wait as long.
 const LATE: Duration = Duration::from_millis(600);
+/// A longer time is a stall. With less, a ping gets its response within the 20 s after which a sidecar hangs up.
+const STALL: Duration = Duration::from_secs(3);
 /// How long the server counts as busy afterwards, while it reads what has arrived meanwhile.
 const BUSY_FOR: Duration = Duration::from_secs(2);
 
@@ -25,11 +27,12 @@ pub(crate) struct Load {
 struct Ticks {
     last: Option<Instant>,
     last_late: Option<Instant>,
+    last_stall: Option<Instant>,
 }
 
 impl Ticks {
-    fn is_overdue(&self) -> bool {
-        self.last.is_some_and(|at| at.elapsed() > LATE)
+    fn is_overdue_by(&self, gap: Duration) -> bool {
+        self.last.is_some_and(|at| at.elapsed() > gap)
     }
 }
 
@@ -42,17 +45,26 @@ impl Load {
         self.was_late_within(BUSY_FOR) || self.transport.is_busy()
     }
 
-    pub(crate) fn was_late_within(&self, period: Duration) -> bool {
+    fn was_late_within(&self, period: Duration) -> bool {
         let ticks = self.ticks.lock();
-        // After a stall, the caller may run before the next tick does.
-        ticks.is_overdue() || ticks.last_late.is_some_and(|at| at.elapsed() < period)
+        // The caller may run before the late tick does.
+        ticks.is_overdue_by(LATE) || ticks.last_late.is_some_and(|at| at.elapsed() < period)
+    }
+
+    pub(crate) fn has_stalled_within(&self, period: Duration) -> bool {
+        let ticks = self.ticks.lock();
+        ticks.is_overdue_by(STALL) || ticks.last_stall.is_some_and(|at| at.elapsed() < period)
     }
 
     fn tick(&self) {
         let mut ticks = self.ticks.lock();
-        if ticks.is_overdue() {
+        if ticks.is_overdue_by(LATE) {
             ticks.last_late = Some(Instant::now());
         }
+        if ticks.is_overdue_by(STALL) {
+            ticks.last_stall = Some(Instant::now());
+        }
+
         ticks.last = Some(Instant::now());
     }
 }

@@ -35,7 +35,7 @@ impl ServerDatacenter {
             Operation::Keepalive(member) => self.keepalive(credential, member),
             Operation::Leave(node) => {
                 self.cluster.require_leader()?;
-                self.members.learn_one(&self.published.load(), &node);
+                crate::login::succession::check_leave(self, credential, &node).await?;
                 self.members.left(&node);
                 Ok(Report::Done)
             }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::stream::BoxStream;
 use lictor_types::event::EventBatch;
 use lictor_types::rpc::Report;
-use lictor_types::{ApiError, Index};
+use lictor_types::{ApiError, Credential, Index};
 use minicbor::{Decode, Encode};
 
 use crate::forward::keepalive_batch::Keepalive;
@@ -50,6 +50,9 @@ pub struct Heartbeat {
     #[n(3)]
     #[cbor(default, skip_if = "std::ops::Not::not")]
     pub takes_long_interval: bool,
+    /// The token of the sidecar's last login, which may be newer than that of its keepalive. Only a leave has it.
+    #[n(4)]
+    pub credential: Option<Credential>,
 }
 
 /// Why a sidecar ends its stream.

@@ -158,6 +158,15 @@ fn goodbyes_are_stable() {
 }
 
 #[test]
+fn credential_of_a_leave_is_stable() {
+    let mut heartbeat = Heartbeat::default();
+    heartbeat.goodbye = Some(Goodbye::Leaving);
+    heartbeat.credential = Some(Credential::new("t"));
+
+    check("leave-credential", heartbeat);
+}
+
+#[test]
 fn extended_commands_are_stable() {
     let mut report = ServerReport::default();
     report.server = "s1".into();

@@ -64,7 +64,7 @@ impl ServerDatacenter {
             }
             ExtendedCommand::ReportServer(report) => self.serve_report(report),
             ExtendedCommand::Leave { node, node_id, server } => {
-                self.members.learn_one(&self.published.load(), &node);
+                crate::login::succession::check_leave(self, credential, &node).await?;
                 self.members.record_late_leave(&node, &node_id, &server).map(|()| ExtendedOutcome::Done)
             }
             ExtendedCommand::CommonFeatures => {

@@ -234,6 +234,10 @@ impl MemberTable {
         }
     }
 
+    pub(crate) fn is_pod(&self, node: &NodeName) -> bool {
+        self.members.lock().get(node).is_some_and(|tracked| tracked.is_pod)
+    }
+
     /// Records a graceful leave.
     pub(crate) fn left(&self, node: &NodeName) {
         if let Some(tracked) = self.members.lock().edit(node) {

@@ -19,6 +19,7 @@ pub(crate) mod review;
 mod selector;
 #[cfg(test)]
 mod start_tests;
+pub(crate) mod succession;
 #[cfg(test)]
 mod token_tests;
 

@@ -19,7 +19,7 @@ use lictor_rpc::relay;
 use lictor_runtime::PeerIdentity;
 use lictor_types::address_table::POD_UID_META;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
-use lictor_types::{ApiError, CheckStatus, Index, NodeName, encoding};
+use lictor_types::{ApiError, CheckStatus, Credential, Index, NodeName, encoding};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
@@ -40,13 +40,15 @@ struct HeartbeatStream {
     node: NodeName,
     /// Encoded, which takes a fraction of the memory.
     keepalive: Arc<[u8]>,
-    /// An item stands for all messages that have queued up.
-    heartbeats: BoxStream<'static, Option<Goodbye>>,
+    /// An item stands for all messages that have queued up, and has the one with a goodbye.
+    heartbeats: BoxStream<'static, Option<Heartbeat>>,
     is_pod: bool,
     /// See [`Heartbeat::says_goodbye`].
     says_goodbye: bool,
     takes_long_interval: bool,
     goodbye: Option<Goodbye>,
+    /// See [`Heartbeat::credential`].
+    leave_credential: Option<Credential>,
     has_begun_leave: bool,
     events: watch::Receiver<u64>,
     responses: u64,
@@ -63,7 +65,7 @@ pub(super) fn serve(handler: RpcHandler, node: NodeName, mut heartbeats: Heartbe
         let Heartbeat { keepalive, says_goodbye, takes_long_interval, .. } =
             timeout(OPEN_LIMIT, heartbeats.next()).await.ok()??;
         let keepalive = keepalive?;
-        let goodbyes = heartbeats.map(|heartbeat| heartbeat.goodbye).ready_chunks(QUEUED_MAX);
+        let goodbyes = heartbeats.map(|heartbeat| heartbeat.goodbye.and(Some(heartbeat))).ready_chunks(QUEUED_MAX);
 
         Some(Box::new(HeartbeatStream {
             events: handler.datacenter.events.changes(),
@@ -75,6 +77,7 @@ pub(super) fn serve(handler: RpcHandler, node: NodeName, mut heartbeats: Heartbe
             says_goodbye,
             takes_long_interval,
             goodbye: None,
+            leave_credential: None,
             has_begun_leave: false,
             responses: 0,
             is_accepted: false,
@@ -101,7 +104,7 @@ impl HeartbeatStream {
         if self.responses > 0 && self.goodbye.is_none() {
             tokio::select! {
                 biased;
-                queued = self.heartbeats.next() => self.goodbye = queued?,
+                queued = self.heartbeats.next() => self.note_goodbye(queued?),
                 Ok(()) = self.events.changed(), if self.is_pod => is_unsolicited = true,
             }
         }
@@ -120,7 +123,16 @@ impl HeartbeatStream {
     /// Looks for a goodbye among the messages that have arrived.
     fn read_queued(&mut self) {
         while let Some(Some(queued)) = self.heartbeats.next().now_or_never() {
-            self.goodbye = self.goodbye.or(queued);
+            self.note_goodbye(queued);
+        }
+    }
+
+    fn note_goodbye(&mut self, queued: Option<Heartbeat>) {
+        if let Some(last) = queued
+            && self.goodbye.is_none()
+        {
+            self.goodbye = last.goodbye;
+            self.leave_credential = last.credential;
         }
     }
 
@@ -133,7 +145,8 @@ impl HeartbeatStream {
         self.handler.datacenter.heard.remove(&self.node, &self.keepalive, Change::Stopped);
 
         let (accepted, has_left) = oneshot::channel();
-        let keepalive = encoding::decode(&self.keepalive).ok()?;
+        let (first_credential, member): Keepalive = encoding::decode(&self.keepalive).ok()?;
+        let keepalive = (self.leave_credential.take().unwrap_or(first_credential), member);
         let leave = leaves::pass_on(self.handler.clone(), self.node.clone(), keepalive, accepted);
 
         let node = self.node.clone();
@@ -194,14 +207,15 @@ impl HeartbeatStream {
         let (credential, member): Keepalive =
             encoding::decode(&self.keepalive).map_err(|error| ApiError::bad_request(error.to_string()))?;
         let request = Request::new(credential, RequestBody::Operate(Operation::Keepalive(member)));
-        let mut call = self.handler.handle(PeerIdentity::Client { node: self.node.to_string() }, request);
+        let handler = self.handler.clone();
+        let mut call = handler.handle(PeerIdentity::Client { node: self.node.to_string() }, request);
 
         // The agent is heard however long the leader takes.
         let response = loop {
             tokio::select! {
                 biased;
                 response = &mut call => break response,
-                Some(queued) = self.heartbeats.next() => self.goodbye = self.goodbye.or(queued),
+                Some(queued) = self.heartbeats.next() => self.note_goodbye(queued),
             }
             if self.is_accepted {
                 self.handler.datacenter.heard.record(&self.node, &self.keepalive);
@@ -242,7 +256,7 @@ impl Drop for HeartbeatStream {
         self.begin_leave();
 
         let datacenter = &self.handler.datacenter;
-        let has_listened = !datacenter.sidecars.is_stopping() && !datacenter.load.was_late_within(HANGS_UP_AFTER);
+        let has_listened = !datacenter.sidecars.is_stopping() && !datacenter.load.has_stalled_within(HANGS_UP_AFTER);
         let change = match self.goodbye {
             None if has_listened && self.says_goodbye => Change::Stopped,
             // A sidecar of 0.4.0 that only tries this server closes the stream after the first response.

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::RpcHandler;
 use crate::leader::{RETRY_INTERVAL, catalog};
+use crate::login::succession;
 
 /// How long a leave is retried. It covers an election among slow servers.
 const LEAVE_LIMIT: Duration = Duration::from_secs(30);
@@ -96,6 +97,7 @@ async fn attempt(handler: &RpcHandler, node: &NodeName, (credential, member): &K
     if listed.is_some_and(|listed| !listed.id.eq_ignore_ascii_case(&member.id)) {
         return Ok(());
     }
+    succession::reject_replaced_login(datacenter, credential, node)?;
 
     let request = Request::new(credential.clone(), RequestBody::Operate(Operation::Leave(node.clone())));
     match handler.handle(PeerIdentity::Client { node: node.to_string() }, request).await {

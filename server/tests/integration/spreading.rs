@@ -9,6 +9,10 @@ use super::*;
 const SIDECARS: usize = 60;
 
 pub(super) fn start_sidecar(cluster: &Cluster, number: usize, server: usize) -> Arc<Forwarder> {
+    start_sidecar_with(cluster, number, server, Credential::anonymous())
+}
+
+pub(super) fn start_sidecar_with(cluster: &Cluster, number: usize, server: usize, token: Credential) -> Arc<Forwarder> {
     let node = format!("pod-{number}.shop");
     let transport = cluster.network.host(&node, PeerIdentity::Client { node: node.clone() });
     let rng = Arc::new(SeededRng::new(number as u64));
@@ -23,7 +27,7 @@ pub(super) fn start_sidecar(cluster: &Cluster, number: usize, server: usize) -> 
         status: MemberStatus::Alive,
         protocols: None,
     };
-    forwarder.keep_alive(Credential::anonymous(), member);
+    forwarder.keep_alive(token, member);
     forwarder
 }
 

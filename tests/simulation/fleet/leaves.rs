@@ -100,17 +100,19 @@ fn pods_wait_for_paused_servers_and_make_no_dial() {
 
 #[test]
 fn pods_that_have_just_lost_their_server_leave_through_another() {
-    on_simulated_time(1, async {
-        let fleet = Fleet::start(9, Version::Current).await;
-        let follower = address((fleet.leader().life.0 + 1) % SERVERS);
-        for pod in &fleet.pods {
-            fleet.cluster.cut(&pod.name, &follower);
-        }
+    for limit in [seconds(6), LEAVE_LIMIT] {
+        on_simulated_time(1, async {
+            let fleet = Fleet::start(9, Version::Current).await;
+            let follower = address((fleet.leader().life.0 + 1) % SERVERS);
+            for pod in &fleet.pods {
+                fleet.cluster.cut(&pod.name, &follower);
+            }
 
-        assert_eq!(fleet.stop_with_time_to_leave().await, 9);
-        sleep(seconds(1)).await;
-        assert_eq!(fleet.listed_pods(), 0);
-    });
+            assert_eq!(join_all(fleet.pods.iter().map(|pod| pod.stop_within(limit))).await, [true; 9], "{limit:?}");
+            sleep(seconds(1)).await;
+            assert_eq!(fleet.listed_pods(), 0);
+        });
+    }
 }
 
 #[test]
@@ -131,14 +133,29 @@ fn pods_whose_connections_break_during_the_leave_repeat_it() {
 }
 
 #[test]
-fn pods_without_a_server_give_up_before_their_limit() {
+fn pods_without_a_connection_leave_once_the_servers_return() {
     on_simulated_time(1, async {
         let fleet = Fleet::start(3, Version::Current).await;
         fleet.cut_off(0..3);
-        sleep(seconds(60)).await;
+        fleet.cluster.network.reset_where(|from, to| from.starts_with("pod") || to.starts_with("pod"));
+        let heal = async {
+            sleep(seconds(15)).await;
+            fleet.cluster.network.heal();
+        };
+
+        assert_eq!(tokio::join!(fleet.stop_with_time_to_leave(), heal).0, 3);
+    });
+}
+
+#[test]
+fn long_outage_does_not_delay_the_stop() {
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(3, Version::Current).await;
+        fleet.cut_off(0..3);
+        sleep(seconds(90)).await;
 
         let began = Instant::now();
         assert_eq!(fleet.stop_with_time_to_leave().await, 0);
-        assert!(began.elapsed() < seconds(12), "the stop took {:?}", began.elapsed());
+        assert!(began.elapsed() < seconds(4), "the stop took {:?}", began.elapsed());
     });
 }

@@ -182,6 +182,23 @@ fn pods_that_crash_together_in_their_first_minute_fail() {
     check_crash_of_half(Duration::ZERO);
 }
 
+#[test]
+fn pods_that_crash_together_after_a_short_pause_of_the_servers_fail() {
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(9, Version::Current).await;
+        // Every timer is this late.
+        tokio::time::advance(Duration::from_millis(700)).await;
+        sleep(seconds(20)).await;
+
+        for pod in &fleet.pods[..4] {
+            pod.crash();
+        }
+        sleep(seconds(30)).await;
+
+        assert_eq!(fleet.disturbed(), (0..4).collect());
+    });
+}
+
 /// Without an operator, 13 of 27 pods crash at once, `delay` after the fleet has started.
 fn check_crash_of_half(delay: Duration) {
     on_simulated_time(1, async {

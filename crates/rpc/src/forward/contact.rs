@@ -9,7 +9,7 @@ use std::time::Duration;
 use lictor_types::ApiError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 tokio::task_local! {
     static BACKGROUND: ();
@@ -38,6 +38,8 @@ pub(super) enum Choice {
 #[derive(Default)]
 pub(super) struct Contact {
     choice: watch::Sender<Choice>,
+    /// Since when no server is connected.
+    searching_since: Mutex<Option<Instant>>,
     advice: Mutex<Option<String>>,
     advised: Notify,
     /// Notified when a call has found the chosen server's connection broken.
@@ -46,7 +48,18 @@ pub(super) struct Contact {
 
 impl Contact {
     pub(super) fn set(&self, choice: Choice) {
+        if matches!(choice, Choice::Searching(_)) {
+            self.searching_since.lock().get_or_insert_with(Instant::now);
+        } else {
+            *self.searching_since.lock() = None;
+        }
+
         self.choice.send_if_modified(|current| std::mem::replace(current, choice) != *current);
+    }
+
+    /// How long the keepalive task has been without a connection.
+    pub(super) fn disconnected_for(&self) -> Duration {
+        self.searching_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub(super) fn is_monitored(&self) -> bool {

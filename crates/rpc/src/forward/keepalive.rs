@@ -143,10 +143,10 @@ impl KeepaliveTask {
         let forwarder = Arc::clone(&self.forwarder);
 
         async move {
-            if link.leave().await {
+            if link.leave(request.credential).await {
                 forwarder.contact.set(Choice::Unmonitored);
                 // The caller may have timed out, or have the other link's confirmation.
-                let _ = request.try_send(());
+                let _ = request.confirm.try_send(());
             }
         }
     }

@@ -19,14 +19,23 @@ use crate::datacenter::Datacenter;
 const DEFAULT_LIMIT: Duration = Duration::from_secs(3);
 /// The longest timeout. A server gives up on a leave after as long.
 const LIMIT_MAX: Duration = Duration::from_secs(30);
-/// How long only the stream is used. An agent gives a slow server as long before it tries another for its heartbeats.
-const STREAM_ONLY: Duration = KEEPALIVE_INTERVAL.saturating_mul(2);
+/// After this long without a connection, the servers are unlikely to return in time, and must not delay an exit.
+const OUTAGE_AFTER: Duration = Duration::from_secs(30);
+/// For half of the timeout only the stream is used, within these bounds: a dial adds to the load of slow servers. The
+/// upper one is the time after which an agent tries another server for its heartbeats.
+const STREAM_ONLY_MIN: Duration = Duration::from_secs(3);
+const STREAM_ONLY_MAX: Duration = KEEPALIVE_INTERVAL.saturating_mul(2);
 /// The part of a timeout that passes only while the agent runs, and the steps in which it is counted.
 const RUNNING_TIME_MIN: Duration = Duration::from_secs(2);
 const RUNNING_TIME_STEPS: u32 = 20;
 
-/// Is sent a value when a server confirms a goodbye, and is closed once no stream can.
-pub(super) type LeaveRequest = mpsc::Sender<()>;
+/// Has the keepalive task say goodbye.
+#[derive(Clone)]
+pub(super) struct LeaveRequest {
+    pub(super) credential: Credential,
+    /// Is sent a value when a server confirms the goodbye, and is dropped once no stream can.
+    pub(super) confirm: mpsc::Sender<()>,
+}
 
 impl Forwarder {
     /// Leaves gracefully and stops sending keepalives.
@@ -37,47 +46,49 @@ impl Forwarder {
         self.leave_within(credential, node, DEFAULT_LIMIT).await
     }
 
-    /// Like [`Self::leave`], with a timeout. It fails sooner if no server can be reached.
+    /// Like [`Self::leave`], with a timeout. That is shortened in a long outage of all servers.
     #[doc(hidden)]
     pub async fn leave_within(&self, credential: &Credential, node: NodeName, limit: Duration) -> Result<(), ApiError> {
-        let limit = limit.min(LIMIT_MAX);
-
-        let graceful_leave = async {
-            let mut confirmations = self.say_goodbye();
-            match timeout(STREAM_ONLY, confirmations.recv()).await {
-                Ok(Some(())) => Ok(()),
-                // The server takes no goodbye, or the stream has broken.
-                Ok(None) => {
-                    self.stop_keepalives(limit / 3).await;
-                    self.call_leave(credential, node).await
-                }
-                // The server is either lost or very slow, so the goodbye stays pending beside the call.
-                Err(_) => tokio::select! {
-                    biased;
-                    Some(()) = confirmations.recv() => Ok(()),
-                    result = self.call_leave(credential, node) => match result {
-                        Ok(()) => Ok(()),
-                        Err(error) => confirmations.recv().await.ok_or(error),
-                    },
-                },
-            }
-        };
+        let is_outage = self.contact.disconnected_for() >= OUTAGE_AFTER;
+        let limit = limit.min(if is_outage { DEFAULT_LIMIT } else { LIMIT_MAX });
 
         tokio::select! {
             biased;
-            result = graceful_leave => result,
+            result = self.send_leave(credential, node, limit) => result,
             _either = timeout(LIMIT_MAX, expiry(limit)) => {
                 Err(ApiError::new(ErrorKind::Uncertain, "graceful leave timed out: no server acknowledged it"))
             }
         }
     }
 
+    /// Runs until a server accepts or rejects the leave. `limit` only sets the pace.
+    async fn send_leave(&self, credential: &Credential, node: NodeName, limit: Duration) -> Result<(), ApiError> {
+        let mut confirmations = self.say_goodbye(credential);
+
+        tokio::select! {
+            biased;
+            confirmation = confirmations.recv() => match confirmation {
+                Some(()) => return Ok(()),
+                // The server takes no goodbye, or the stream has broken.
+                None => self.stop_keepalives(limit / 3).await,
+            },
+            // The server is either lost or very slow, so the goodbye stays pending beside the call.
+            () = expiry((limit / 2).clamp(STREAM_ONLY_MIN, STREAM_ONLY_MAX)) => {}
+        }
+
+        tokio::select! {
+            biased;
+            Some(()) = confirmations.recv() => Ok(()),
+            result = self.call_leave(credential, node) => result,
+        }
+    }
+
     /// A slow server cancels a call whose caller has exited, but still reads the stream to its end.
-    fn say_goodbye(&self) -> mpsc::Receiver<()> {
-        let (request, confirmations) = mpsc::channel(1);
+    fn say_goodbye(&self, credential: &Credential) -> mpsc::Receiver<()> {
+        let (confirm, confirmations) = mpsc::channel(1);
         if let Some(requests) = self.leave_requests.lock().take() {
             // If the keepalive task has ended, the dropped request closes the confirmations.
-            let _ = requests.try_send(request);
+            let _ = requests.try_send(LeaveRequest { credential: credential.clone(), confirm });
         }
 
         confirmations
@@ -90,13 +101,13 @@ impl Forwarder {
         self.keepalive_tasks.stop(limit).await;
     }
 
-    /// Repeats the call while the servers are only slow.
+    /// Repeats the call while the servers are slow, unreachable or without a leader.
     async fn call_leave(&self, credential: &Credential, node: NodeName) -> Result<(), ApiError> {
         self.contact.set(Choice::Unmonitored);
 
         loop {
             match self.operate(credential, Operation::Leave(node.clone())).await {
-                Err(error) if error.kind == ErrorKind::Uncertain => self.back_off().await,
+                Err(error) if error.may_retry() => self.back_off().await,
                 result => return result.map(drop),
             }
         }

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_runtime::transport::Boxed;
-use lictor_types::ApiError;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
+use lictor_types::{ApiError, Credential};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -19,7 +19,7 @@ use super::keepalive_batch::Keepalive;
 use super::reported::Versions;
 use super::{Forwarder, KEEPALIVE_INTERVAL};
 use crate::connection::RpcError;
-use crate::heartbeats::Goodbye;
+use crate::heartbeats::{Goodbye, Heartbeat};
 use crate::relay;
 use lictor_types::address_table::POD_UID_META;
 
@@ -68,7 +68,8 @@ struct StreamState {
     takes_leave: AtomicBool,
     /// Whether the response to the last heartbeat has postponed the next one.
     has_long_interval: AtomicBool,
-    goodbye: watch::Sender<Option<Goodbye>>,
+    /// The last message.
+    goodbye: watch::Sender<Option<Box<Heartbeat>>>,
 }
 
 struct Heartbeats {
@@ -92,7 +93,7 @@ impl Link {
     /// Closes it in a manner that the server does not take for a crash.
     pub(super) async fn retire(mut self) {
         if self.stream.is_open.load(Ordering::Relaxed) {
-            let _either = timeout(GOODBYE_LIMIT, self.say(Goodbye::Moving)).await;
+            let _either = timeout(GOODBYE_LIMIT, self.say(Goodbye::Moving, None)).await;
         }
     }
 
@@ -102,13 +103,14 @@ impl Link {
     }
 
     /// Leaves the datacenter through this server. Returns false if no stream is open, or it ends without a confirmation.
-    pub(super) async fn leave(mut self) -> bool {
-        self.stream.is_open.load(Ordering::Relaxed) && self.say(Goodbye::Leaving).await
+    pub(super) async fn leave(mut self, credential: Credential) -> bool {
+        self.stream.is_open.load(Ordering::Relaxed) && self.say(Goodbye::Leaving, Some(credential)).await
     }
 
     /// Runs the stream to its end, and returns whether the server has confirmed a leave.
-    async fn say(&mut self, goodbye: Goodbye) -> bool {
-        self.stream.goodbye.send_replace(Some(goodbye));
+    async fn say(&mut self, goodbye: Goodbye, credential: Option<Credential>) -> bool {
+        let last = Heartbeat { goodbye: Some(goodbye), credential, ..Heartbeat::default() };
+        self.stream.goodbye.send_replace(Some(Box::new(last)));
 
         loop {
             match self.next().await {

@@ -69,9 +69,9 @@ impl Heartbeats {
             let _ = sender.try_send(encoding::encode(&Heartbeat::default()));
         }
 
-        let last = Heartbeat { goodbye: *goodbye.borrow(), ..Heartbeat::default() };
+        let last = goodbye.borrow().clone().unwrap_or_default();
         // `receive` notices a closed stream.
-        let _ = sender.send(encoding::encode(&last)).await;
+        let _ = sender.send(encoding::encode(&*last)).await;
         std::future::pending().await
     }
 
@@ -107,7 +107,7 @@ impl Heartbeats {
         in_flight: &InFlight<'_>,
     ) -> Result<End, RpcError> {
         let keepalive = Some(Box::new(Keepalive::clone(&self.keepalive)));
-        let first = Heartbeat { keepalive, says_goodbye: true, goodbye: None, takes_long_interval: true };
+        let first = Heartbeat { keepalive, says_goodbye: true, takes_long_interval: true, ..Heartbeat::default() };
         let first = encoding::encode(&first);
         let Some(mut notices) = Box::pin(connection.open_call::<Notice>(METHOD, first, queue)).await? else {
             return Ok(End::Unsupported);
