@@ -251,12 +251,12 @@ async fn slow_leave_gets_the_time_that_the_drain_has_left() {
 async fn slow_leave_gets_no_time_that_has_passed_since_the_drain_began() {
     let (servers, tasks) = (Servers::new(), Tasks::new());
     let server = FakeServer::open(&servers, &tasks).await;
-    let drain_limit = Duration::from_secs(5);
+    let drain_limit = Duration::from_secs(10);
     let web = start(SidecarSettings { drain_limit, ..settings(&server, "web", application(&tasks).await) }).await;
-    servers.delay_leaves(Duration::from_secs(4));
+    servers.delay_leaves(drain_limit - Duration::from_secs(1));
 
     web.drain().await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    tokio::time::sleep(drain_limit).await;
     web.stop(LIMIT).await;
 
     assert_eq!(leave_count(&servers), 0);
