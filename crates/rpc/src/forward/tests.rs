@@ -533,3 +533,17 @@ async fn leave_waits_for_in_flight_keepalive() {
     let server = &fixture.servers[0];
     assert_eq!((*server.keepalives.lock(), *server.before_leave.lock()), (1, Some(1)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_long_outage_shortens_a_leave() {
+    for (outage, expected) in [(20, 21), (40, 3)] {
+        let fixture = fixture(Behaviour::Hangs, Behaviour::Hangs);
+        fixture.forwarder.contact.set(contact::Choice::Searching(no_servers()));
+        tokio::time::advance(Duration::from_secs(outage)).await;
+        let began = Instant::now();
+
+        let left = fixture.forwarder.leave_within(&Credential::anonymous(), "n1".parse().unwrap(), HOLD * 3).await;
+
+        assert_eq!((left.is_ok(), began.elapsed().as_secs()), (false, expected), "after {outage} s");
+    }
+}
