@@ -6,6 +6,7 @@ mod failover;
 mod pair;
 mod process;
 mod servers;
+mod small_frames;
 mod soak;
 
 /// Returns the number in the environment variable `name`, if it is set.

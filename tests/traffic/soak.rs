@@ -21,8 +21,8 @@ use crate::pair::Pair;
 use crate::process::Process;
 use crate::setting;
 use abuse::Abuse;
-pub(crate) use application::Application;
-use client::{Call, Client};
+pub(crate) use application::{Application, messages};
+pub(crate) use client::{Call, Client};
 
 /// The default limit of a sidecar in a pod.
 const MEMORY_LIMIT: u64 = 128 << 20;

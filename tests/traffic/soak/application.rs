@@ -8,9 +8,11 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::stream::{self, Stream, StreamExt};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -29,6 +31,8 @@ pub(super) const CALLER: &str = "x-caller";
 /// A running application, stopped on drop.
 pub(crate) struct Application {
     pub(crate) address: SocketAddr,
+    /// The messages that all floods have produced.
+    pub(crate) flooded: Arc<AtomicU64>,
     tasks: Tasks,
 }
 
@@ -42,17 +46,19 @@ impl Application {
         // Only the proxies' limits are under test.
         server.http2().max_concurrent_streams(None).max_pending_accept_reset_streams(usize::MAX);
         server.http2().max_local_error_reset_streams(None);
-        let connections = tasks.clone();
+        let (connections, flooded) = (tasks.clone(), Arc::new(AtomicU64::new(0)));
+        let counter = Arc::clone(&flooded);
+        let service = service_fn(move |request| respond(request, Arc::clone(&counter)));
         tasks.spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.expect("a connection");
                 // The peer may have reset the connection already.
                 let _ = stream.set_nodelay(true);
-                let connection = server.serve_connection(TokioIo::new(stream), service_fn(respond)).into_owned();
+                let connection = server.serve_connection(TokioIo::new(stream), service.clone()).into_owned();
                 connections.spawn(async move { drop(connection.await) });
             }
         });
-        Self { address, tasks }
+        Self { address, flooded, tasks }
     }
 }
 
@@ -62,17 +68,24 @@ impl Drop for Application {
     }
 }
 
-async fn respond(request: Request<Incoming>) -> hyper::Result<Response<BoxBody<Bytes, hyper::Error>>> {
+/// Endless messages of `size` bytes, which are counted in `produced`.
+pub(crate) fn messages(size: usize, produced: Arc<AtomicU64>) -> impl Stream<Item = Bytes> {
+    stream::unfold((Bytes::from(vec![0; size]), produced), async |(message, produced)| {
+        // Otherwise one stream would fill its whole window before any other request is served.
+        tokio::task::yield_now().await;
+
+        produced.fetch_add(1, Ordering::Relaxed);
+        Some((message.clone(), (message, produced)))
+    })
+}
+
+async fn respond(
+    request: Request<Incoming>,
+    flooded: Arc<AtomicU64>,
+) -> hyper::Result<Response<BoxBody<Bytes, hyper::Error>>> {
     let (head, body) = request.into_parts();
     let body = match head.uri.path().strip_prefix("/flood/").and_then(|size| size.parse().ok()) {
-        Some(size) => {
-            let messages = stream::unfold(Bytes::from(vec![0; size]), async |message| {
-                // Otherwise one stream would fill its whole window before any other request is served.
-                tokio::task::yield_now().await;
-                Some((Ok(Frame::data(message.clone())), message))
-            });
-            StreamBody::new(messages).boxed()
-        }
+        Some(size) => BodyExt::boxed(StreamBody::new(messages(size, flooded).map(|message| Ok(Frame::data(message))))),
         None if head.uri.path() == "/echo" => body.boxed(),
         None => {
             body.collect().await?;

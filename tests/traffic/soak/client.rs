@@ -26,7 +26,7 @@ type Body = BoxBody<Bytes, Infallible>;
 
 /// What the well-behaved client does.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Call {
+pub(crate) enum Call {
     /// A POST on a persistent HTTP/1.1 connection.
     KeepAlive,
     /// A POST on a new connection.
@@ -38,7 +38,7 @@ pub(super) enum Call {
 }
 
 /// Dropping the client closes its connections.
-pub(super) struct Client {
+pub(crate) struct Client {
     address: SocketAddr,
     http1: Option<http1::SendRequest<Body>>,
     http2: Option<http2::SendRequest<Body>>,
@@ -51,12 +51,12 @@ impl Call {
 }
 
 impl Client {
-    pub(super) fn new(address: SocketAddr) -> Self {
+    pub(crate) fn new(address: SocketAddr) -> Self {
         Self { address, http1: None, http2: None, stream: None, tasks: Tasks::new() }
     }
 
     /// Returns the hash of the certificate that the application saw, if the call has a response head of its own.
-    pub(super) async fn call(&mut self, call: Call) -> Result<Option<String>> {
+    pub(crate) async fn call(&mut self, call: Call) -> Result<Option<String>> {
         let body = Full::new(MESSAGE).boxed();
         let response = match call {
             Call::KeepAlive => self.post("/echo", body).await?,
@@ -77,7 +77,7 @@ impl Client {
     }
 
     /// Starts `count` gRPC calls at once, and returns the responses of those that began.
-    pub(super) async fn open_streams(&mut self, path: &str, count: usize) -> Result<Vec<Response<Incoming>>> {
+    pub(crate) async fn open_streams(&mut self, path: &str, count: usize) -> Result<Vec<Response<Incoming>>> {
         let sender = self.http2().await?;
         let calls = (0..count).map(|_| sender.send_request(grpc_request(path, Empty::new().boxed())));
         Ok(futures_util::future::join_all(calls).await.into_iter().flatten().collect())
@@ -116,7 +116,8 @@ impl Client {
         Ok(sender.send_request(Request::post(path).header("host", "api").body(body)?).await?)
     }
 
-    async fn grpc(&mut self, path: &str, body: Body) -> Result<Response<Incoming>> {
+    /// Starts a gRPC call, and returns when its response begins.
+    pub(crate) async fn grpc(&mut self, path: &str, body: Body) -> Result<Response<Incoming>> {
         Ok(self.http2().await?.send_request(grpc_request(path, body)).await?)
     }
 

@@ -1,4 +1,4 @@
-//! Joins the frames of an HTTP/2 connection's streams into few writes.
+//! Gives an HTTP/2 connection and its streams turns: it joins their frames into few writes, and limits those read at once.
 //!
 //! tokio runs a woken task next, and h2 flushes after all but the smallest DATA frames. Left alone, each frame of each
 //! stream would get its own TLS record and system call. No frame waits for more than the tasks that are ready to run.
@@ -12,10 +12,15 @@ use std::task::{Context, Poll, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::frame_headers::FrameHeaders;
+
 /// The most bytes that wait: two TLS records.
 const BATCH_MAX: usize = 32 * 1024;
 /// Larger writes are not copied.
 const COPIED_MAX: usize = 8 * 1024;
+/// The frames after which reading pauses, so that the streams take them. h2 would read a socket's whole backlog first,
+/// at a few hundred bytes for each frame, and keep that memory until the connection closes.
+const FRAMES_PER_TURN: usize = 1024;
 
 /// A stream whose writes leave when [`Batch::drive`] has polled its connection.
 pub(super) struct Batch<S>(Arc<Mutex<State<S>>>);
@@ -24,12 +29,18 @@ struct State<S> {
     stream: S,
     waiting: Vec<u8>,
     needs_flush: bool,
+    received: FrameHeaders,
+    /// The frames that were read since the last pause.
+    frames: usize,
 }
 
 impl<S: AsyncWrite + Unpin> Batch<S> {
-    /// Two handles: one for the connection, and one to drive it.
-    pub(super) fn pair(stream: S) -> (Self, Self) {
-        let state = Arc::new(Mutex::new(State { stream, waiting: Vec::new(), needs_flush: false }));
+    /// Two handles: one for the connection, and one to drive it. The peer's frames begin after `preface` bytes.
+    pub(super) fn pair(stream: S, preface: usize) -> (Self, Self) {
+        let received = FrameHeaders::after(preface);
+        let state = State { stream, waiting: Vec::new(), needs_flush: false, received, frames: 0 };
+
+        let state = Arc::new(Mutex::new(state));
         (Self(Arc::clone(&state)), Self(state))
     }
 
@@ -78,7 +89,17 @@ impl<S: AsyncWrite + Unpin> State<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Batch<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.lock().stream).poll_read(cx, space)
+        let State { stream, received, frames, .. } = &mut *self.0.lock();
+        if *frames >= FRAMES_PER_TURN {
+            *frames = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
+        let before = space.filled().len();
+        ready!(Pin::new(stream).poll_read(cx, space))?;
+        received.follow(&mut space.filled_mut()[before..], |_| *frames += 1);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -130,7 +151,7 @@ mod tests {
     #[tokio::test]
     async fn writes_leave_together_and_in_order_through_a_slow_stream() {
         let (near, mut far) = duplex(100);
-        let (mut writer, batch) = Batch::pair(near);
+        let (mut writer, batch) = Batch::pair(near, 0);
         let pieces = [1, 2, COPIED_MAX, COPIED_MAX + 1, 3, BATCH_MAX, 4].map(|size| vec![size as u8; size]);
         writer.write_all(&pieces[0]).await.unwrap();
         writer.flush().await.unwrap();
@@ -147,5 +168,26 @@ mod tests {
             read = tokio::time::timeout(crate::testing::LIMIT, far.read_exact(&mut received)) => read.unwrap().unwrap(),
         };
         assert!(received == pieces.concat());
+    }
+
+    #[tokio::test]
+    async fn reading_pauses_after_many_frames_however_large_they_are() {
+        const PREFACE: &[u8] = b"preface";
+        const TURNS: usize = 3;
+
+        for length in [1_u8, 200] {
+            let frame = [&[0, 0, length, 0, 0, 0, 0, 0, 1][..], &vec![0; length.into()]].concat();
+            let sent = [PREFACE, &frame.repeat(TURNS * FRAMES_PER_TURN)].concat();
+            let (mut reader, _) = Batch::pair(std::io::Cursor::new(sent), PREFACE.len());
+            reader.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
+
+            for turn in 0..TURNS {
+                let (mut space, mut frames) = (frame.clone(), 0);
+                while let Some(Ok(1..)) = reader.read(&mut space).now_or_never() {
+                    frames += 1;
+                }
+                assert_eq!(frames, FRAMES_PER_TURN, "turn {turn} of frames of {length} bytes");
+            }
+        }
     }
 }

@@ -300,7 +300,7 @@ impl Connection {
 impl UpstreamBody {
     /// Whether no data can follow, so that the body holds no memory.
     pub(super) fn is_drained(&self) -> bool {
-        matches!(self, Self::Http2(body) if body.is_drained())
+        matches!(self, Self::Http2(Download(body)) if body.is_drained())
     }
 }
 

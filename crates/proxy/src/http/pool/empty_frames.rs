@@ -1,6 +1,7 @@
 //! Hides empty DATA frames from h2, which ends a connection at the 101st of its life and has no setting for that.
 
-const HEADER: usize = 9;
+use crate::http::frame_headers::FrameHeaders;
+
 const DATA: u8 = 0;
 const END_STREAM: u8 = 1;
 /// A frame type that has no meaning, so receivers ignore it (RFC 9113, section 4.1).
@@ -8,33 +9,19 @@ const UNKNOWN: u8 = 0xff;
 
 /// Follows the frames that the server sends.
 #[derive(Default)]
-pub(super) struct EmptyFrames {
-    /// The bytes until the next frame header.
-    skip: usize,
-    header: [u8; HEADER],
-    filled: usize,
-}
+pub(super) struct EmptyFrames(FrameHeaders);
 
 impl EmptyFrames {
     /// Changes the type of the empty DATA frames in the next `bytes`, except of one whose header spans two reads.
-    pub(super) fn mask(&mut self, mut bytes: &mut [u8]) {
-        while self.skip < bytes.len() {
-            bytes = &mut bytes[std::mem::take(&mut self.skip)..];
-            let (part, rest) = bytes.split_at_mut(bytes.len().min(HEADER - self.filled));
-            self.header[self.filled..][..part.len()].copy_from_slice(part);
-            self.filled = (self.filled + part.len()) % HEADER;
-            if self.filled == 0 {
-                self.skip = u32::from_be_bytes([0, self.header[0], self.header[1], self.header[2]]) as usize;
-            }
-            if let [0, 0, 0, kind @ DATA, flags, a, b, c, d] = part
+    pub(super) fn mask(&mut self, bytes: &mut [u8]) {
+        self.0.follow(bytes, |header| {
+            if let [0, 0, 0, kind @ DATA, flags, a, b, c, d] = header
                 && *flags & END_STREAM == 0
                 && [*a, *b, *c, *d] != [0; 4]
             {
                 *kind = UNKNOWN;
             }
-            bytes = rest;
-        }
-        self.skip -= bytes.len();
+        });
     }
 }
 

@@ -19,15 +19,17 @@ use lictor_runtime::transport::Boxed;
 use tokio::sync::oneshot;
 
 use super::RESPONSE_HEAD_MAX;
-use super::download::{Download, JOINED_MAX, SMALL_FRAME};
+use super::download::Download;
 use super::error::{HEAD_TOO_LARGE, SendError, SendErrorKind};
 use super::link::Link;
 use crate::head::{Head, Response};
 use crate::http::batch::Batch;
 use crate::http::exchange::Exchange;
+use crate::http::http2_body::{Http2Body, JOINED_MAX, SMALL_FRAME};
 use crate::http::message::Hop;
 use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
+use crate::http::send_backlog::SendBacklog;
 use crate::http::server::{CONNECTION_WINDOW, SEND_BUFFER, STREAM_WINDOW};
 use crate::io::socket;
 use crate::io::stream::Stream;
@@ -57,6 +59,7 @@ type Polled = Option<Result<Frame<Bytes>, BodyError>>;
 /// Copies a request body to its stream.
 struct Upload {
     stream: SendStream<Bytes>,
+    backlog: SendBacklog,
     body: RequestBody,
     /// Data that waits for the window.
     data: Option<Bytes>,
@@ -82,7 +85,7 @@ impl Http2 {
         // Frames in flight after a cancellation count towards both limits for the connection's life.
         builder.max_local_error_reset_streams(None).data_frame_budget(usize::MAX);
         // No pings: an older sidecar passes them to the application, and gRPC servers disconnect for frequent ones.
-        let (io, batch) = Batch::pair(link.clone());
+        let (io, batch) = Batch::pair(link.clone(), 0);
         let (sender, connection) = builder.handshake(io).await.map_err(io::Error::other)?;
         tasks.spawn(async move {
             if let Err(error) = batch.drive(connection).await.and_then(|ended| ended.map_err(io::Error::other)) {
@@ -122,8 +125,7 @@ impl Http2 {
         let (mut response, stream) = opened.map_err(|error| SendError::new(SendErrorKind::Unprocessed, error))?;
         let mut completion = None;
         if !body.is_end_stream() {
-            let mut upload =
-                Upload { stream, body, data: None, has_begun: false, next: None, response: None, stalled: None };
+            let mut upload = Upload::new(stream, body);
             // A body that has already arrived needs no task.
             if poll_fn(|cx| Poll::Ready(upload.poll(cx).is_pending())).await {
                 // Many HTTP/2 servers send no 100, and each can reset an upload that it rejects.
@@ -143,12 +145,17 @@ impl Http2 {
         if head.headers.iter().map(|(name, it)| name.as_str().len() + it.len()).sum::<usize>() > RESPONSE_HEAD_MAX {
             return Err(SendError::malformed(HEAD_TOO_LARGE));
         }
-        let body = Download::new(stream, &head.headers, completion, &self.0.tasks);
+        let body = Download(Http2Body::new(stream, &head.headers, completion, &self.0.tasks));
         Ok(Response { head: head.into(), body })
     }
 }
 
 impl Upload {
+    fn new(stream: SendStream<Bytes>, body: RequestBody) -> Self {
+        let backlog = SendBacklog::default();
+        Self { stream, backlog, body, data: None, has_begun: false, next: None, response: None, stalled: None }
+    }
+
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Err(reason) = ready!(self.poll_copy(cx)) {
             self.stream.send_reset(reason);
@@ -178,10 +185,13 @@ impl Upload {
                     _ => break,
                 }
             }
+            if self.data.is_some() && self.backlog.poll_ready(cx).is_pending() {
+                return self.body.poll_interrupted(cx).map(|_| Err(Reason::CANCEL));
+            }
             if let Some(data) = self.data.take() {
                 self.has_begun = true;
                 let is_last = self.next.is_none() && self.body.is_end_stream();
-                if self.stream.send_data(data, is_last).is_err() || is_last {
+                if self.stream.send_data(self.backlog.add(data), is_last).is_err() || is_last {
                     break;
                 }
             }

@@ -22,23 +22,23 @@ use super::downstream::Downstream;
 use super::protocol_errors::ProtocolErrors;
 use super::pseudo_headers::PseudoHeaders;
 use super::watchdog::{Alarm, OpenStream, Watchdog};
-use super::{Closing, HEAD_TIMEOUT, Incoming, Responding, SEND_BUFFER, STREAM_WINDOW, Server};
+use super::{Closing, HEAD_TIMEOUT, HTTP2_PREFACE, Incoming, Responding, SEND_BUFFER, STREAM_WINDOW, Server};
 use crate::head::Response;
 use crate::http::batch::Batch;
 use crate::http::exchange::Client;
 use crate::http::failure::Failure;
 use crate::http::http1::TOO_LARGE;
+use crate::http::http2_body::Http2Body;
 use crate::http::message::Refused;
 use crate::http::response::{BodyError, ResponseBody};
+use crate::http::send_backlog::SendBacklog;
 use crate::io::socket;
 use crate::telemetry::metrics::count;
 use crate::telemetry::span::spawn_stream;
 
 /// The body of a request.
 pub(crate) struct Reader {
-    stream: RecvStream,
-    /// What is left of `Content-Length`, which h2 enforces.
-    remaining: Option<u64>,
+    body: Http2Body,
     /// An upload may outlive its response, and its connection is not idle meanwhile.
     _open: Option<Arc<OpenStream>>,
 }
@@ -63,7 +63,7 @@ impl Server {
         builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
         builder.max_pending_accept_reset_streams(limits.pending_resets);
         builder.max_local_error_reset_streams(limits.provoked_resets);
-        let (io, batch) = Batch::pair(io);
+        let (io, batch) = Batch::pair(io, HTTP2_PREFACE.len());
         let next_alarm = |is_closing| watchdog.as_ref().map_or_else(Fuse::terminated, |it| it.alarm(is_closing).fuse());
         let serving = pin!(async {
             let handshake = Box::pin(timeout(HEAD_TIMEOUT, builder.handshake(io)));
@@ -103,8 +103,10 @@ impl Server {
         let body = if stream.is_end_stream() {
             Incoming::Complete(Bytes::new())
         } else {
-            let remaining = head.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-            Incoming::Http2(Reader { stream, remaining, _open: open.clone() })
+            let mut body = Http2Body::new(stream, &head.headers, None, &self.tasks);
+            // The handler may wait for a connection or an authorizer before it reads.
+            body.read_ahead();
+            Incoming::Http2(Reader { body, _open: open.clone() })
         };
         let responding = Arc::clone(&self.handler).handle(head.into(), body, Arc::clone(&self.client));
         let mut reply = Reply { sender, client: Arc::clone(&self.client), open };
@@ -130,7 +132,7 @@ impl Reply {
     async fn send(&mut self, mut responding: Responding) -> Result<(), h2::Error> {
         let (mut stream, mut body) = poll_fn(|cx| self.poll_head(&mut responding, cx)).await?;
         drop(responding);
-        let mut is_complete = body.is_end_stream();
+        let (mut is_complete, mut backlog) = (body.is_end_stream(), SendBacklog::default());
         while !is_complete {
             let frame = poll_fn(|cx| match stream.poll_reset(cx)? {
                 Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
@@ -148,11 +150,11 @@ impl Reply {
             };
             // h2 reserves the rest when it gets the data. Reserving more would starve other streams.
             stream.reserve_capacity(data.len().min(1));
-            if !data.is_empty() && stream.capacity() == 0 {
-                self.wait_for_window(&mut stream).await?;
+            if !data.is_empty() && (stream.capacity() == 0 || backlog.may_be_full()) {
+                self.wait_for_room(&mut stream, &mut backlog).await?;
             }
             is_complete = body.is_end_stream();
-            stream.send_data(data, is_complete)?;
+            stream.send_data(backlog.add(data), is_complete)?;
         }
         Ok(())
     }
@@ -181,12 +183,16 @@ impl Reply {
     }
 
     /// Fails if the stream closes, or if a client that must make progress does not read.
-    async fn wait_for_window(&self, stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> {
+    async fn wait_for_room(&self, stream: &mut SendStream<Bytes>, backlog: &mut SendBacklog) -> Result<(), h2::Error> {
         let opening = poll_fn(|cx| {
             while stream.capacity() == 0 {
                 ready!(stream.poll_capacity(cx)).ok_or(Reason::CANCEL)??;
             }
-            Poll::Ready(Ok(()))
+
+            match backlog.poll_ready(cx) {
+                Poll::Ready(()) => Poll::Ready(Ok(())),
+                Poll::Pending => stream.poll_reset(cx)?.map(|reason| Err(reason.into())),
+            }
         });
         match &self.client.limits.timeouts {
             Some(timeouts) => Box::pin(timeout(timeouts.stall, opening)).await.map_err(|_| Reason::CANCEL)?,
@@ -197,17 +203,7 @@ impl Reply {
 
 impl Reader {
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let frame = match ready!(self.stream.poll_data(cx)) {
-            Some(Ok(data)) => {
-                // Fails only if the stream has ended, and needs no window.
-                let _ = self.stream.flow_control().release_capacity(data.len());
-                self.remaining = self.remaining.map(|it| it.saturating_sub(data.len() as u64));
-                Ok(Some(Frame::data(data)))
-            }
-            Some(Err(error)) => Err(error),
-            None => ready!(self.stream.poll_trailers(cx)).map(|trailers| trailers.map(Frame::trailers)),
-        };
-        Poll::Ready(frame.transpose()).map_err(|error| match error.reason() {
+        self.body.poll_frame(cx).map_err(|error| match error.reason() {
             // Passed on, this code would let the server take the body for complete.
             Some(Reason::NO_ERROR) => Failure::Reset.into(),
             _ => BodyError::Peer(error),
@@ -215,10 +211,10 @@ impl Reader {
     }
 
     pub(super) fn is_end_stream(&self) -> bool {
-        self.stream.is_end_stream()
+        self.body.is_end_stream()
     }
 
     pub(super) fn size_hint(&self) -> SizeHint {
-        self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
+        self.body.size_hint()
     }
 }
