@@ -41,6 +41,7 @@ const ROTATIONS_MAX: u32 = 8;
 #[derive(Default)]
 struct Record {
     calls: usize,
+    slowest: Duration,
     failures: Vec<String>,
     /// The hashes of the caller's certificates that the application saw.
     certificates: BTreeSet<String>,
@@ -73,10 +74,9 @@ async fn well_behaved_client_loses_no_call_and_memory_returns() {
     drop(tokio::join!(timeout_at(end, background), join_all(calls)));
     abusers.await.expect("the abusive clients do not panic");
 
-    let Record { calls, failures, certificates, rounds, peak_mib, .. } = std::mem::take(&mut *record.lock());
-    println!(
-        "summary: {calls} calls beside {rounds} rounds of abuse in {duration:?}; a proxy held up to {peak_mib} MiB"
-    );
+    let Record { calls, slowest, failures, certificates, rounds, peak_mib, .. } = std::mem::take(&mut *record.lock());
+    println!("summary: {calls} calls beside {rounds} rounds of abuse in {duration:?}, the slowest in {slowest:.1?}");
+    println!("summary: a proxy held up to {peak_mib} MiB");
     assert_eq!(cgroups.each_ref().map(Cgroup::oom_kills), [0, 0], "OOM kills of the proxies of web and api");
     let first = &failures[..failures.len().min(30)];
     assert!(failures.is_empty(), "{} of {calls} calls failed:\n{}", failures.len(), first.join("\n"));
@@ -95,9 +95,11 @@ async fn behave(address: SocketAddr, call: Call, period: std::ops::Range<Instant
     let (mut client, mut ticks) = (Client::new(address), interval(CALL_INTERVAL));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while ticks.tick().await < period.end {
+        let began = Instant::now();
         let result = timeout(CALL_TIMEOUT, client.call(call)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let mut record = record.lock();
         record.calls += 1;
+        record.slowest = record.slowest.max(began.elapsed());
         match result {
             Ok(certificate) => record.certificates.extend(certificate),
             Err(error) => {
