@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
+use crate::panics::{Panics, StderrWatcher};
 use crate::process;
+use crate::workspace::is_ci;
 
 thread_local! {
     /// Starts each line of test output, so that the output of concurrent levels is distinguishable.
@@ -22,6 +24,8 @@ pub(crate) struct Tally {
     pub(crate) failed: u64,
     /// The names of the failed tests, where the output has them.
     pub(crate) failures: Vec<String>,
+    /// The first lines of what they panicked with.
+    pub(crate) panics: Vec<String>,
     /// Ignored tests, tests that returned early, and parts of tests. None of them counts as passed.
     pub(crate) not_run: Vec<NotRun>,
     /// What tests printed after `summary:`.
@@ -69,10 +73,11 @@ impl Tally {
     }
 
     pub(crate) fn add(&mut self, other: Self) {
-        let Self { passed, failed, failures, not_run, notes, durations } = other;
+        let Self { passed, failed, failures, panics, not_run, notes, durations } = other;
         self.passed += passed;
         self.failed += failed;
         self.failures.extend(failures);
+        self.panics.extend(panics);
         self.not_run.extend(not_run);
         self.notes.extend(notes);
         self.durations.extend(durations);
@@ -94,19 +99,32 @@ pub(crate) fn run_allowing_none(command: &mut Command, threads: usize) -> Result
     }
     let line = process::display(command);
     println!("    $ {}", line.split_once(" --exact ").map_or(line.as_str(), |(before_names, _)| before_names));
+
+    // Under `--nocapture`, panics go to stderr. Outside CI it stays the terminal's, for cargo's progress bar.
+    if is_ci() {
+        command.stderr(Stdio::piped());
+    }
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("failed to start the tests")?;
     let output = child.stdout.take().context("the tests have no stdout pipe")?;
-    let (start, mut parser) = (Instant::now(), Parser::new(threads));
+    let stderr = child.stderr.take().map(StderrWatcher::start);
+
+    let (start, mut parser, mut panics) = (Instant::now(), Parser::new(threads), Panics::default());
     for line in BufReader::new(output).split(b'\n') {
         let line = line.context("failed to read the test output")?;
         let line = String::from_utf8_lossy(&line);
         PREFIX.with_borrow(|prefix| println!("{prefix}{line}"));
         parser.push(&line, start.elapsed());
+        panics.push(&line);
     }
+
     let mut tally = parser.tally;
     if !child.wait()?.success() && tally.failed == 0 {
         tally.failed = 1;
         tally.failures.push("compile error or crashed test binary".into());
+    }
+
+    for panics in [panics].into_iter().chain(stderr.map(StderrWatcher::finish)) {
+        tally.panics.extend(panics.of_tests(&tally.failures));
     }
     Ok(tally)
 }

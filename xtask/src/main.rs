@@ -15,6 +15,7 @@ mod levels;
 mod libtest;
 mod lint;
 mod package;
+mod panics;
 mod process;
 mod quick;
 mod released;

@@ -10,6 +10,8 @@ use crate::workspace::is_ci;
 
 /// Tests that take at least this long are listed with their duration.
 const SLOW: Duration = Duration::from_secs(3);
+/// The lines of panic messages that the summary shows for one level.
+const PANIC_LINES_MAX: usize = 18;
 
 /// The result of one level.
 struct LevelReport {
@@ -80,7 +82,7 @@ fn summary(reports: &[LevelReport], total: Duration) -> Vec<String> {
     section("Summary", reports.iter().map(LevelReport::summary_line).collect());
     // Last, because a CI system may retain only the end of a log.
     let failed_levels = reports.iter().filter(|report| report.tally.failed > 0);
-    section("Failed", failed_levels.map(LevelReport::summary_line).collect());
+    section("Failed", failed_levels.flat_map(LevelReport::failure_lines).collect());
 
     let passed: u64 = reports.iter().map(|report| report.tally.passed).sum();
     let failed: u64 = reports.iter().map(|report| report.tally.failed).sum();
@@ -120,6 +122,11 @@ impl LevelReport {
 
     fn summary_line(&self) -> String {
         format!("    {:12} {:8} {:>6.1} s  {}", self.name, self.status(), self.elapsed.as_secs_f64(), self.detail)
+    }
+
+    fn failure_lines(&self) -> Vec<String> {
+        let panics = self.tally.panics.iter().take(PANIC_LINES_MAX).map(|line| format!("        {line}"));
+        [self.summary_line()].into_iter().chain(panics).collect()
     }
 
     /// Slowest first.
@@ -183,7 +190,8 @@ mod tests {
 
     #[test]
     fn summary_ends_with_the_failures() {
-        let failed = Tally { failed: 1, failures: vec!["ports::closed".into()], ..Tally::default() };
+        let panics = vec!["port 80 is open".into()];
+        let failed = Tally { failed: 1, failures: vec!["ports::closed".into()], panics, ..Tally::default() };
         let reports = [
             report("unit", Outcome::Tested(failed), false),
             report("cluster", Outcome::Passed("a note".into()), false),
@@ -192,6 +200,7 @@ mod tests {
         let expected = "
 ==> Failed
     unit         FAILED      1.0 s  0 passed, 1 failed, 0 not run; ports::closed
+        port 80 is open
 
 1 passed, 1 failed, 0 not run in 2.0 s";
         assert!(summary(&reports, Duration::from_secs(2)).join("\n").ends_with(expected));
