@@ -1,4 +1,4 @@
-//! Gives an HTTP/2 connection and its streams turns: it joins their frames into few writes, and limits those read at once.
+//! Joins the frames of an HTTP/2 connection's streams into few writes, and keeps those that it reads from piling up.
 //!
 //! tokio runs a woken task next, and h2 flushes after all but the smallest DATA frames. Left alone, each frame of each
 //! stream would get its own TLS record and system call. No frame waits for more than the tasks that are ready to run.
@@ -13,14 +13,15 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::frame_headers::FrameHeaders;
+use super::http2_body::Arrivals;
 
 /// The most bytes that wait: two TLS records.
 const BATCH_MAX: usize = 32 * 1024;
 /// Larger writes are not copied.
 const COPIED_MAX: usize = 8 * 1024;
-/// The frames after which reading pauses, so that the streams take them. h2 would read a socket's whole backlog first,
-/// at a few hundred bytes for each frame, and keep that memory until the connection closes.
-const FRAMES_PER_TURN: usize = 1024;
+/// The frames that no body has taken, after which reading pauses so that new streams get their bodies. h2 would read a
+/// socket's whole backlog first.
+const UNCLAIMED_MAX: usize = 1024;
 
 /// A stream whose writes leave when [`Batch::drive`] has polled its connection.
 pub(super) struct Batch<S>(Arc<Mutex<State<S>>>);
@@ -30,15 +31,16 @@ struct State<S> {
     waiting: Vec<u8>,
     needs_flush: bool,
     received: FrameHeaders,
-    /// The frames that were read since the last pause.
-    frames: usize,
+    arrivals: Arrivals,
+    /// The frames since the last pause that no body has taken.
+    unclaimed: usize,
 }
 
 impl<S: AsyncWrite + Unpin> Batch<S> {
     /// Two handles: one for the connection, and one to drive it. The peer's frames begin after `preface` bytes.
-    pub(super) fn pair(stream: S, preface: usize) -> (Self, Self) {
+    pub(super) fn pair(stream: S, preface: usize, arrivals: Arrivals) -> (Self, Self) {
         let received = FrameHeaders::after(preface);
-        let state = State { stream, waiting: Vec::new(), needs_flush: false, received, frames: 0 };
+        let state = State { stream, waiting: Vec::new(), needs_flush: false, received, arrivals, unclaimed: 0 };
 
         let state = Arc::new(Mutex::new(state));
         (Self(Arc::clone(&state)), Self(state))
@@ -89,16 +91,17 @@ impl<S: AsyncWrite + Unpin> State<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Batch<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let State { stream, received, frames, .. } = &mut *self.0.lock();
-        if *frames >= FRAMES_PER_TURN {
-            *frames = 0;
+        let State { stream, received, arrivals, unclaimed, .. } = &mut *self.0.lock();
+        *unclaimed = unclaimed.saturating_sub(arrivals.collect());
+        if *unclaimed >= UNCLAIMED_MAX {
+            *unclaimed = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
 
         let before = space.filled().len();
         ready!(Pin::new(stream).poll_read(cx, space))?;
-        received.follow(&mut space.filled_mut()[before..], |_| *frames += 1);
+        received.follow(&mut space.filled_mut()[before..], |_| *unclaimed += 1);
         Poll::Ready(Ok(()))
     }
 }
@@ -151,7 +154,7 @@ mod tests {
     #[tokio::test]
     async fn writes_leave_together_and_in_order_through_a_slow_stream() {
         let (near, mut far) = duplex(100);
-        let (mut writer, batch) = Batch::pair(near, 0);
+        let (mut writer, batch) = Batch::pair(near, 0, Arrivals::default());
         let pieces = [1, 2, COPIED_MAX, COPIED_MAX + 1, 3, BATCH_MAX, 4].map(|size| vec![size as u8; size]);
         writer.write_all(&pieces[0]).await.unwrap();
         writer.flush().await.unwrap();
@@ -171,14 +174,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reading_pauses_after_many_frames_however_large_they_are() {
+    async fn reading_pauses_after_many_unclaimed_frames_however_large_they_are() {
         const PREFACE: &[u8] = b"preface";
         const TURNS: usize = 3;
 
         for length in [1_u8, 200] {
             let frame = [&[0, 0, length, 0, 0, 0, 0, 0, 1][..], &vec![0; length.into()]].concat();
-            let sent = [PREFACE, &frame.repeat(TURNS * FRAMES_PER_TURN)].concat();
-            let (mut reader, _) = Batch::pair(std::io::Cursor::new(sent), PREFACE.len());
+            let sent = [PREFACE, &frame.repeat(TURNS * UNCLAIMED_MAX)].concat();
+            let (mut reader, _) = Batch::pair(std::io::Cursor::new(sent), PREFACE.len(), Arrivals::default());
             reader.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
 
             for turn in 0..TURNS {
@@ -186,7 +189,7 @@ mod tests {
                 while let Some(Ok(1..)) = reader.read(&mut space).now_or_never() {
                     frames += 1;
                 }
-                assert_eq!(frames, FRAMES_PER_TURN, "turn {turn} of frames of {length} bytes");
+                assert_eq!(frames, UNCLAIMED_MAX, "turn {turn} of frames of {length} bytes");
             }
         }
     }

@@ -5,18 +5,14 @@
 //! what the reader has taken.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::{Bytes, BytesMut};
 use h2::{Reason, RecvStream};
 use hyper::HeaderMap;
 use hyper::body::{Frame, SizeHint};
 use hyper::header::CONTENT_LENGTH;
-use lictor_runtime::Tasks;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -29,10 +25,11 @@ pub(super) struct Http2Body {
     queue: Arc<Mutex<Queue>>,
     /// What is left of `Content-Length`, which h2 enforces.
     remaining: Option<u64>,
-    /// Set while a task fills the queue. Dropping it ends the task.
-    filler: Option<oneshot::Sender<Infallible>>,
-    tasks: Tasks,
 }
+
+/// The bodies of one connection for which h2 has frames. The connection's task collects them between two reads.
+#[derive(Clone, Default)]
+pub(super) struct Arrivals(Arc<Mutex<Vec<Weak<Mutex<Queue>>>>>);
 
 struct Queue {
     stream: RecvStream,
@@ -43,25 +40,40 @@ struct Queue {
     end: Option<Result<Option<HeaderMap>, h2::Error>>,
     /// Signalled when the body is complete.
     completion: Option<oneshot::Sender<()>>,
-    reader: Option<Waker>,
+    notifier: Arc<Notifier>,
+}
+
+/// What h2 wakes when a body has a frame. h2 holds its own lock then, so this must not lock the queue.
+struct Notifier {
+    queue: Weak<Mutex<Queue>>,
+    arrivals: Arrivals,
+    reader: Mutex<Option<Waker>>,
 }
 
 impl Http2Body {
-    /// The body of the message with `headers`. It reads ahead once its first data has been taken.
+    /// The body of the message with `headers`, on the connection of `arrivals`.
     pub(super) fn new(
         stream: RecvStream,
         headers: &HeaderMap,
         completion: Option<oneshot::Sender<()>>,
-        tasks: &Tasks,
+        arrivals: &Arrivals,
     ) -> Self {
-        let mut remaining = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-        let mut queue =
-            Queue { stream, chunks: VecDeque::new(), tail: BytesMut::new(), end: None, completion, reader: None };
-        if queue.stream.is_end_stream() {
-            queue.finish(Ok(None));
-            remaining = remaining.or(Some(0));
+        let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let is_empty = stream.is_end_stream();
+
+        let queue = Arc::new_cyclic(|queue| {
+            let notifier = Notifier { queue: queue.clone(), arrivals: arrivals.clone(), reader: Mutex::default() };
+            let (chunks, tail, notifier) = (VecDeque::new(), BytesMut::new(), Arc::new(notifier));
+            Mutex::new(Queue { stream, chunks, tail, end: None, completion, notifier })
+        });
+
+        if is_empty {
+            queue.lock().finish(Ok(None));
+            return Self { queue, remaining: length.or(Some(0)) };
         }
-        Self { queue: Arc::new(Mutex::new(queue)), remaining, filler: None, tasks: tasks.clone() }
+
+        queue.lock().fill();
+        Self { queue, remaining: length }
     }
 
     /// Whether the stream has ended and all its data has been taken. Trailers may remain.
@@ -70,28 +82,16 @@ impl Http2Body {
         queue.is_empty() && queue.end.is_some()
     }
 
-    /// Reads ahead from now on, for a body whose reader may come late.
-    pub(super) fn read_ahead(&mut self) {
-        let mut queue = self.queue.lock();
-        // The filler or the reader replaces this waker.
-        queue.fill(&mut Context::from_waker(Waker::noop()));
-
-        if queue.end.is_none() {
-            self.filler = Some(self.spawn_filler());
-        }
-    }
-
     /// The next data, or the trailers. A body that has failed fails on every later poll.
-    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+    pub(super) fn poll_frame(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         let mut queue = self.queue.lock();
-        if self.filler.is_none() {
-            queue.fill(cx);
+        if queue.is_empty() && queue.end.is_none() {
+            // First, so that a frame that arrives during the fill wakes the reader.
+            *queue.notifier.reader.lock() = Some(cx.waker().clone());
+            queue.fill();
         }
 
         if let Some(data) = queue.pop() {
-            if self.filler.is_none() && queue.end.is_none() {
-                self.filler = Some(self.spawn_filler());
-            }
             self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
@@ -99,13 +99,7 @@ impl Http2Body {
         match &mut queue.end {
             Some(Ok(trailers)) => Poll::Ready(trailers.take().map(Frame::trailers).map(Ok)),
             Some(Err(error)) => Poll::Ready(Some(Err(std::mem::replace(error, Reason::CANCEL.into())))),
-            None => {
-                // Without a filler, h2 wakes the reader.
-                if self.filler.is_some() {
-                    queue.reader = Some(cx.waker().clone());
-                }
-                Poll::Pending
-            }
+            None => Poll::Pending,
         }
     }
 
@@ -117,47 +111,66 @@ impl Http2Body {
     pub(super) fn size_hint(&self) -> SizeHint {
         self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
     }
+}
 
-    /// Fills the queue while the reader waits for its receiver. Returns the handle that ends the task.
-    fn spawn_filler(&self) -> oneshot::Sender<Infallible> {
-        let (queue, (handle, mut dropped)) = (Arc::downgrade(&self.queue), oneshot::channel());
-        self.tasks.spawn(poll_fn(move |cx| {
-            let Some(queue) = queue.upgrade() else { return Poll::Ready(()) };
-            let mut queue = queue.lock();
-            queue.fill(cx);
-            if queue.end.is_some() || !queue.is_empty() {
-                queue.reader.take().into_iter().for_each(Waker::wake);
-            }
-            if queue.end.is_some() { Poll::Ready(()) } else { Pin::new(&mut dropped).poll(cx).map(drop) }
-        }));
-        handle
+impl Arrivals {
+    /// Moves the frames from h2 to their bodies, and returns how many there were.
+    pub(super) fn collect(&self) -> usize {
+        // The list must not stay locked during a fill, because h2 locks it while it holds its own lock.
+        let next = || self.0.lock().pop();
+
+        let mut frames = 0;
+        while let Some(queue) = next() {
+            frames += queue.upgrade().map_or(0, |queue| queue.lock().fill());
+        }
+        frames
+    }
+}
+
+impl Wake for Notifier {
+    fn wake(self: Arc<Self>) {
+        self.arrivals.0.lock().push(self.queue.clone());
+
+        let reader = self.reader.lock().take();
+        if let Some(reader) = reader {
+            reader.wake();
+        }
     }
 }
 
 impl Queue {
-    /// Takes all that h2 has received.
-    fn fill(&mut self, cx: &mut Context<'_>) {
+    /// Takes all that h2 has received, and returns the number of DATA frames.
+    fn fill(&mut self) -> usize {
+        let waker = Waker::from(Arc::clone(&self.notifier));
+        let (cx, mut frames) = (&mut Context::from_waker(&waker), 0);
+
         while self.end.is_none() {
             match self.stream.poll_data(cx) {
-                Poll::Ready(Some(Ok(data))) => self.push(data),
+                Poll::Ready(Some(Ok(data))) => {
+                    self.push(data);
+                    frames += 1;
+                }
                 Poll::Ready(Some(Err(error))) => self.finish(Err(error)),
                 Poll::Ready(None) => match self.stream.poll_trailers(cx) {
                     Poll::Ready(end) => self.finish(end),
-                    Poll::Pending => return,
+                    Poll::Pending => break,
                 },
-                Poll::Pending => return,
+                Poll::Pending => break,
             }
         }
+        frames
     }
 
     fn push(&mut self, data: Bytes) {
-        let is_joined = data.len() < SMALL_FRAME && !self.is_empty();
-        if !self.tail.is_empty() && (!is_joined || self.tail.len() + data.len() > JOINED_MAX) {
+        // Even a lone one is copied, because it would keep h2's whole read buffer alive.
+        let is_small = data.len() < SMALL_FRAME;
+        if !self.tail.is_empty() && (!is_small || self.tail.len() + data.len() > JOINED_MAX) {
             self.chunks.push_back(std::mem::take(&mut self.tail).freeze());
         }
-        if is_joined {
+
+        if is_small {
             self.tail.extend_from_slice(&data);
-        } else if !data.is_empty() {
+        } else {
             self.chunks.push_back(data);
         }
     }
@@ -203,10 +216,13 @@ impl Drop for Queue {
 
 #[cfg(test)]
 mod tests {
+    use std::future::poll_fn;
+
     use h2::SendStream;
     use h2::client::{ResponseFuture, SendRequest};
     use h2::server::SendResponse;
     use hyper::Request;
+    use lictor_runtime::Tasks;
     use tokio::io::duplex;
     use tokio::sync::mpsc;
     use tokio::time::timeout;
@@ -221,7 +237,7 @@ mod tests {
     struct Pair {
         client: SendRequest<Bytes>,
         requests: mpsc::Receiver<(Request<RecvStream>, SendResponse<Bytes>)>,
-        tasks: Tasks,
+        arrivals: Arrivals,
     }
 
     /// A request that the server has not responded to.
@@ -243,7 +259,7 @@ mod tests {
                     sender.try_send(request).unwrap();
                 }
             });
-            Self { client, requests, tasks }
+            Self { client, requests, arrivals: Arrivals::default() }
         }
 
         async fn call(&mut self) -> Call {
@@ -251,19 +267,21 @@ mod tests {
             let (response, upload) = self.client.send_request(request, false).unwrap();
 
             let (request, reply) = timeout(LIMIT, self.requests.recv()).await.unwrap().unwrap();
-            let mut body = Http2Body::new(request.into_body(), &HeaderMap::new(), None, &self.tasks);
-            body.read_ahead();
+            let body = Http2Body::new(request.into_body(), &HeaderMap::new(), None, &self.arrivals);
             Call { upload, body, _response: (response, reply) }
+        }
+
+        async fn collect_until_queued(&self, body: &Http2Body, bytes: usize) {
+            lictor_eventually::eventually("the data is queued", LIMIT, || {
+                self.arrivals.collect();
+                lictor_eventually::holds(body.queue.lock().unread() == bytes)
+            })
+            .await;
         }
     }
 
     async fn next(body: &mut Http2Body) -> Option<Result<Frame<Bytes>, h2::Error>> {
         timeout(LIMIT, poll_fn(|cx| body.poll_frame(cx))).await.expect("a frame arrives")
-    }
-
-    async fn wait_until_queued(body: &Http2Body, bytes: usize) {
-        let is_queued = || lictor_eventually::holds(body.queue.lock().unread() == bytes);
-        lictor_eventually::eventually("the data is queued", LIMIT, is_queued).await;
     }
 
     #[tokio::test]
@@ -273,11 +291,18 @@ mod tests {
         for data in ["a", "b", "c"] {
             call.upload.send_data(data.into(), false).unwrap();
         }
-        wait_until_queued(&call.body, 3).await;
+        pair.collect_until_queued(&call.body, 3).await;
 
-        for expected in ["a", "bc"] {
-            assert_eq!(next(&mut call.body).await.unwrap().unwrap().into_data().unwrap(), expected);
-        }
+        assert_eq!(next(&mut call.body).await.unwrap().unwrap().into_data().unwrap(), "abc");
+    }
+
+    #[tokio::test]
+    async fn lone_small_frame_shares_no_buffer() {
+        let mut pair = Pair::connect().await;
+        let mut call = pair.call().await;
+        call.upload.send_data("a".into(), false).unwrap();
+
+        assert!(next(&mut call.body).await.unwrap().unwrap().into_data().unwrap().is_unique());
     }
 
     #[tokio::test]
@@ -285,7 +310,7 @@ mod tests {
         let mut pair = Pair::connect().await;
         let mut abandoned = pair.call().await;
         abandoned.upload.send_data(vec![0; WINDOW].into(), false).unwrap();
-        wait_until_queued(&abandoned.body, WINDOW).await;
+        pair.collect_until_queued(&abandoned.body, WINDOW).await;
         drop(abandoned.body);
 
         let mut call = pair.call().await;

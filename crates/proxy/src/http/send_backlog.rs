@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use super::http2_body::SMALL_FRAME;
 
 /// One in this many small frames is marked, and waits for the mark before it. So at most twice as many are queued.
-const MARK_INTERVAL: u8 = 32;
+const MARK_INTERVAL: u8 = 8;
 
 /// The small frames of one stream.
 #[derive(Default)]

@@ -37,8 +37,7 @@ pub(crate) use limits::ClientLimits;
 pub(crate) const HEAD_MAX: usize = 60 * 1024;
 /// The HTTP/2 flow control window of a stream.
 pub(super) const STREAM_WINDOW: u32 = 256 * 1024;
-/// The largest window, so that unread streams cannot stall the others. h2 also derives its budget for small frames
-/// from it, and ends a connection that exceeds that.
+/// The largest window, so that unread streams cannot stall the others.
 pub(super) const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// The most bytes that are queued for sending, per HTTP/2 stream.
 pub(super) const SEND_BUFFER: usize = 64 * 1024;

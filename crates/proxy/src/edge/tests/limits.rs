@@ -94,6 +94,27 @@ async fn http2_stream_that_is_not_read_is_reset_and_one_that_waits_for_its_backe
     assert!(quiet.data().now_or_never().is_none() && silent.now_or_never().is_none());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_of_small_frames_within_the_window_keeps_the_connection() {
+    const PING: u8 = 6;
+    const GOAWAY: u8 = 7;
+    let gateway = start().await;
+
+    // A POST of http://x/silent on stream 1, and one byte of its body.
+    let head = b"\0\0\x0e\x01\x04\0\0\0\x01\x83\x86\x04\x07/silent\x01\x01x";
+    let data = b"\0\0\x01\0\0\0\0\0\x01!";
+    let ping = [&[0, 0, 8, PING][..], &[0; 13]].concat();
+    let mut stream = begin(&gateway, 80, &[PREFACE, head, &data.repeat(30_000), &ping].concat()).await;
+
+    let mut header = [0; 9];
+    while header[3] != PING {
+        soon(stream.read_exact(&mut header)).await.unwrap();
+        let mut payload = vec![0; header[2].into()];
+        soon(stream.read_exact(&mut payload)).await.unwrap();
+        assert_ne!(header[3], GOAWAY, "{}", String::from_utf8_lossy(&payload));
+    }
+}
+
 #[tokio::test]
 async fn flood_of_resets_ends_the_connection() {
     let gateway = start().await;

@@ -25,7 +25,7 @@ use super::link::Link;
 use crate::head::{Head, Response};
 use crate::http::batch::Batch;
 use crate::http::exchange::Exchange;
-use crate::http::http2_body::{Http2Body, JOINED_MAX, SMALL_FRAME};
+use crate::http::http2_body::{Arrivals, Http2Body, JOINED_MAX, SMALL_FRAME};
 use crate::http::message::Hop;
 use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
@@ -51,6 +51,7 @@ pub(super) struct Http2(Arc<Shared>);
 struct Shared {
     sender: SendRequest<Bytes>,
     link: Link,
+    arrivals: Arrivals,
     tasks: Tasks,
 }
 
@@ -85,14 +86,15 @@ impl Http2 {
         // Frames in flight after a cancellation count towards both limits for the connection's life.
         builder.max_local_error_reset_streams(None).data_frame_budget(usize::MAX);
         // No pings: an older sidecar passes them to the application, and gRPC servers disconnect for frequent ones.
-        let (io, batch) = Batch::pair(link.clone(), 0);
+        let arrivals = Arrivals::default();
+        let (io, batch) = Batch::pair(link.clone(), 0, arrivals.clone());
         let (sender, connection) = builder.handshake(io).await.map_err(io::Error::other)?;
         tasks.spawn(async move {
             if let Err(error) = batch.drive(connection).await.and_then(|ended| ended.map_err(io::Error::other)) {
                 tracing::debug!(%error, "pooled HTTP/2 connection failed");
             }
         });
-        Ok(Self(Arc::new(Shared { sender, link, tasks: tasks.clone() })))
+        Ok(Self(Arc::new(Shared { sender, link, arrivals, tasks: tasks.clone() })))
     }
 
     pub(super) fn link(&self) -> &Link {
@@ -145,7 +147,7 @@ impl Http2 {
         if head.headers.iter().map(|(name, it)| name.as_str().len() + it.len()).sum::<usize>() > RESPONSE_HEAD_MAX {
             return Err(SendError::malformed(HEAD_TOO_LARGE));
         }
-        let body = Download(Http2Body::new(stream, &head.headers, completion, &self.0.tasks));
+        let body = Download(Http2Body::new(stream, &head.headers, completion, &self.0.arrivals));
         Ok(Response { head: head.into(), body })
     }
 }

@@ -28,7 +28,7 @@ use crate::http::batch::Batch;
 use crate::http::exchange::Client;
 use crate::http::failure::Failure;
 use crate::http::http1::TOO_LARGE;
-use crate::http::http2_body::Http2Body;
+use crate::http::http2_body::{Arrivals, Http2Body};
 use crate::http::message::Refused;
 use crate::http::response::{BodyError, ResponseBody};
 use crate::http::send_backlog::SendBacklog;
@@ -63,7 +63,9 @@ impl Server {
         builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
         builder.max_pending_accept_reset_streams(limits.pending_resets);
         builder.max_local_error_reset_streams(limits.provoked_resets);
-        let (io, batch) = Batch::pair(io, HTTP2_PREFACE.len());
+        builder.data_frame_budget(limits.frame_budget);
+        let arrivals = Arrivals::default();
+        let (io, batch) = Batch::pair(io, HTTP2_PREFACE.len(), arrivals.clone());
         let next_alarm = |is_closing| watchdog.as_ref().map_or_else(Fuse::terminated, |it| it.alarm(is_closing).fuse());
         let serving = pin!(async {
             let handshake = Box::pin(timeout(HEAD_TIMEOUT, builder.handshake(io)));
@@ -72,7 +74,7 @@ impl Server {
             loop {
                 let accepting = poll_fn(|cx| {
                     while let Some((request, sender)) = ready!(connection.poll_accept(cx)).transpose()? {
-                        self.begin_stream(request, sender, watchdog.as_ref().map(Watchdog::open_stream));
+                        self.begin_stream((request, sender), &arrivals, watchdog.as_ref().map(Watchdog::open_stream));
                     }
                     Poll::Ready(Ok::<_, h2::Error>(()))
                 });
@@ -94,7 +96,12 @@ impl Server {
         }
     }
 
-    fn begin_stream(&self, request: Request<RecvStream>, sender: SendResponse<Bytes>, open: Option<Arc<OpenStream>>) {
+    fn begin_stream(
+        &self,
+        (request, sender): (Request<RecvStream>, SendResponse<Bytes>),
+        arrivals: &Arrivals,
+        open: Option<Arc<OpenStream>>,
+    ) {
         let (mut head, stream) = request.into_parts();
         let headers: usize = head.headers.iter().map(|(name, it)| name.as_str().len() + it.len()).sum();
         if headers + head.uri.path_and_query().map_or(0, |it| it.as_str().len()) > self.head_max {
@@ -103,9 +110,7 @@ impl Server {
         let body = if stream.is_end_stream() {
             Incoming::Complete(Bytes::new())
         } else {
-            let mut body = Http2Body::new(stream, &head.headers, None, &self.tasks);
-            // The handler may wait for a connection or an authorizer before it reads.
-            body.read_ahead();
+            let body = Http2Body::new(stream, &head.headers, None, arrivals);
             Incoming::Http2(Reader { body, _open: open.clone() })
         };
         let responding = Arc::clone(&self.handler).handle(head.into(), body, Arc::clone(&self.client));
@@ -202,7 +207,7 @@ impl Reply {
 }
 
 impl Reader {
-    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    pub(super) fn poll_frame(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         self.body.poll_frame(cx).map_err(|error| match error.reason() {
             // Passed on, this code would let the server take the body for complete.
             Some(Reason::NO_ERROR) => Failure::Reset.into(),
