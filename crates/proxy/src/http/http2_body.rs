@@ -25,6 +25,9 @@ pub(super) struct Http2Body {
     queue: Arc<Mutex<Queue>>,
     /// What is left of `Content-Length`, which h2 enforces.
     remaining: Option<u64>,
+    /// Set until the first poll, unless the head has ended the stream. Otherwise the head of an empty body would end the
+    /// stream at the next hop too, and a gRPC server in Go then waits for a message forever.
+    hides_end: bool,
 }
 
 /// The bodies of one connection for which h2 has frames. The connection's task collects them between two reads.
@@ -69,11 +72,11 @@ impl Http2Body {
 
         if is_empty {
             queue.lock().finish(Ok(None));
-            return Self { queue, remaining: length.or(Some(0)) };
+            return Self { queue, remaining: length.or(Some(0)), hides_end: false };
         }
 
         queue.lock().fill();
-        Self { queue, remaining: length }
+        Self { queue, remaining: length, hides_end: true }
     }
 
     /// Whether the stream has ended and all its data has been taken. Trailers may remain.
@@ -84,6 +87,8 @@ impl Http2Body {
 
     /// The next data, or the trailers. A body that has failed fails on every later poll.
     pub(super) fn poll_frame(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        self.hides_end = false;
+
         let mut queue = self.queue.lock();
         if queue.is_empty() && queue.end.is_none() {
             // First, so that a frame that arrives during the fill wakes the reader.
@@ -105,7 +110,7 @@ impl Http2Body {
 
     pub(super) fn is_end_stream(&self) -> bool {
         let queue = self.queue.lock();
-        queue.is_empty() && matches!(queue.end, Some(Ok(None)))
+        !self.hides_end && queue.is_empty() && matches!(queue.end, Some(Ok(None)))
     }
 
     pub(super) fn size_hint(&self) -> SizeHint {

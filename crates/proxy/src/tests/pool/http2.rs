@@ -190,6 +190,26 @@ async fn small_frames_that_wait_for_the_client_are_joined_within_the_windows() {
 }
 
 #[tokio::test]
+async fn end_of_an_empty_body_stays_apart_from_its_head() {
+    let mesh = Mesh::start(Protocol::Grpc, 1).await;
+    let (client, mut application, _first) = start(&mesh).await;
+
+    let (response, mut upload) = request(&client);
+    upload.send_data(Bytes::new(), true).unwrap();
+    let (received, mut reply) = application.next().await;
+    assert!(!received.body().is_end_stream(), "the request's head has ended the stream");
+
+    reply.send_response(Response::new(()), false).unwrap().send_data(Bytes::new(), true).unwrap();
+    let response = soon(response).await.unwrap();
+    assert!(!response.body().is_end_stream(), "the response's head has ended the stream");
+
+    for mut body in [received.into_body(), response.into_body()] {
+        assert_eq!(soon(body.data()).await.unwrap().unwrap(), "");
+        assert!(body.is_end_stream());
+    }
+}
+
+#[tokio::test]
 async fn refused_upload_is_sent_again_whole() {
     let mesh = Mesh::start(Protocol::Grpc, 1).await;
     let (client, mut application, _first) = start(&mesh).await;
