@@ -30,7 +30,7 @@ const MEMORY_LIMIT: u64 = 128 << 20;
 const IDLE_MARGIN_MIB: u64 = 24;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_INTERVAL: Duration = Duration::from_millis(50);
-/// Only a call that hangs takes this long, even on a saturated machine.
+/// Only a call that hangs takes this long, unless the soak has less than about two thirds of a core.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Proxies renew their certificates within this time of a rotation.
 const ROTATION_INTERVAL: Duration = Duration::from_secs(30);
