@@ -233,10 +233,12 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::http::batch::Batch;
     use crate::testing::LIMIT;
 
     /// HTTP/2's default window, of a stream and of the connection.
     const WINDOW: usize = 65_535;
+    const PREFACE_BYTES: usize = 24;
 
     /// Both ends of a connection.
     struct Pair {
@@ -258,13 +260,17 @@ mod tests {
             let (client, connection) = h2::client::handshake(near).await.unwrap();
             tasks.spawn(async move { drop(connection.await) });
 
-            let mut server = h2::server::handshake(far).await.unwrap();
-            tasks.spawn(async move {
+            let arrivals = Arrivals::default();
+            let (io, batch) = Batch::pair(far, PREFACE_BYTES, arrivals.clone());
+            let serving = Box::pin(async move {
+                let mut server = h2::server::handshake(io).await.unwrap();
                 while let Some(Ok(request)) = server.accept().await {
                     sender.try_send(request).unwrap();
                 }
             });
-            Self { client, requests, arrivals: Arrivals::default() }
+            tasks.spawn(async move { drop(batch.drive(serving).await) });
+
+            Self { client, requests, arrivals }
         }
 
         async fn call(&mut self) -> Call {
@@ -275,14 +281,12 @@ mod tests {
             let body = Http2Body::new(request.into_body(), &HeaderMap::new(), None, &self.arrivals);
             Call { upload, body, _response: (response, reply) }
         }
+    }
 
-        async fn collect_until_queued(&self, body: &Http2Body, bytes: usize) {
-            lictor_eventually::eventually("the data is queued", LIMIT, || {
-                self.arrivals.collect();
-                lictor_eventually::holds(body.queue.lock().unread() == bytes)
-            })
-            .await;
-        }
+    /// Nothing but the connection's task fills the queue meanwhile.
+    async fn wait_until_queued(body: &Http2Body, bytes: usize) {
+        let is_queued = || lictor_eventually::holds(body.queue.lock().unread() == bytes);
+        lictor_eventually::eventually("the data is queued", LIMIT, is_queued).await;
     }
 
     async fn next(body: &mut Http2Body) -> Option<Result<Frame<Bytes>, h2::Error>> {
@@ -296,7 +300,7 @@ mod tests {
         for data in ["a", "b", "c"] {
             call.upload.send_data(data.into(), false).unwrap();
         }
-        pair.collect_until_queued(&call.body, 3).await;
+        wait_until_queued(&call.body, 3).await;
 
         assert_eq!(next(&mut call.body).await.unwrap().unwrap().into_data().unwrap(), "abc");
     }
@@ -315,7 +319,7 @@ mod tests {
         let mut pair = Pair::connect().await;
         let mut abandoned = pair.call().await;
         abandoned.upload.send_data(vec![0; WINDOW].into(), false).unwrap();
-        pair.collect_until_queued(&abandoned.body, WINDOW).await;
+        wait_until_queued(&abandoned.body, WINDOW).await;
         drop(abandoned.body);
 
         let mut call = pair.call().await;
