@@ -96,15 +96,33 @@ async fn http2_stream_that_is_not_read_is_reset_and_one_that_waits_for_its_backe
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_of_small_frames_within_the_window_keeps_the_connection() {
+    assert_connection_survives(&upload_of_single_bytes(1, b"", 30_000)).await;
+}
+
+#[tokio::test]
+async fn small_frames_that_cross_a_reset_keep_the_connection() {
+    // The first byte exceeds `content-length: 0`, so the gateway resets the stream and discards the others.
+    let upload = |nth: u32| upload_of_single_bytes(2 * nth + 1, b"\x0f\x0d\x010", 300);
+
+    assert_connection_survives(&Vec::from_iter((0..50).flat_map(upload))).await;
+}
+
+/// The frames of a POST of `/silent` on the stream `id`, with the encoded `headers`.
+fn upload_of_single_bytes(id: u32, headers: &[u8], bytes: usize) -> Vec<u8> {
+    let (id, block) = (id.to_be_bytes(), [b"\x83\x86\x04\x07/silent\x01\x01x", headers].concat());
+    let data = [&[0, 0, 1, 0, 0][..], &id, b"!"].concat();
+
+    [&[0, 0, block.len() as u8, 1, 4][..], &id, &block, &data.repeat(bytes)].concat()
+}
+
+/// Sends `frames` and a ping, and waits for the ping's acknowledgement.
+async fn assert_connection_survives(frames: &[u8]) {
     const PING: u8 = 6;
     const GOAWAY: u8 = 7;
-    let gateway = start().await;
 
-    // A POST of http://x/silent on stream 1, and one byte of its body.
-    let head = b"\0\0\x0e\x01\x04\0\0\0\x01\x83\x86\x04\x07/silent\x01\x01x";
-    let data = b"\0\0\x01\0\0\0\0\0\x01!";
+    let gateway = start().await;
     let ping = [&[0, 0, 8, PING][..], &[0; 13]].concat();
-    let mut stream = begin(&gateway, 80, &[PREFACE, head, &data.repeat(30_000), &ping].concat()).await;
+    let mut stream = begin(&gateway, 80, &[PREFACE, frames, &ping].concat()).await;
 
     let mut header = [0; 9];
     while header[3] != PING {

@@ -63,7 +63,9 @@ impl Server {
         builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
         builder.max_pending_accept_reset_streams(limits.pending_resets);
         builder.max_local_error_reset_streams(limits.provoked_resets);
-        builder.data_frame_budget(limits.frame_budget);
+        // Small frames do not stay in h2, and its budget would count those that cross a reset for the connection's life.
+        builder.data_frame_budget(usize::MAX);
+
         let arrivals = Arrivals::default();
         let (io, batch) = Batch::pair(io, HTTP2_PREFACE.len(), arrivals.clone());
         let next_alarm = |is_closing| watchdog.as_ref().map_or_else(Fuse::terminated, |it| it.alarm(is_closing).fuse());

@@ -10,8 +10,6 @@ pub(crate) struct ClientLimits {
     pub(super) streams: u32,
     /// The HTTP/2 flow control window of all streams together.
     pub(super) connection_window: u32,
-    /// The memory that small frames may cost in h2, at about 256 bytes each. It ends a connection that exceeds this.
-    pub(super) frame_budget: usize,
     /// h2's own limit on a request head, unless the proxy's is larger. Its refusal names no cause, and a head far
     /// beyond it ends the connection with all its streams.
     pub(super) header_list: usize,
@@ -37,8 +35,6 @@ impl ClientLimits {
     pub(crate) const MESH: Self = Self {
         streams: 1024,
         connection_window: CONNECTION_WINDOW,
-        // Frames in flight after a cancellation count for the connection's life.
-        frame_budget: usize::MAX,
         header_list: 256 * 1024,
         // One pooled connection carries the cancellations of many clients.
         pending_resets: 16 * 1024,
@@ -51,8 +47,6 @@ impl ClientLimits {
     pub(crate) const EDGE: Self = Self {
         streams: 128,
         connection_window: 1024 * 1024,
-        // More than the frames of one read, which leave h2 before the next.
-        frame_budget: 2 * 1024 * 1024,
         header_list: 64 * 1024,
         // A browser that leaves a page cancels all its streams at once.
         pending_resets: 256,
