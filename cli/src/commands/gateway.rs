@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use lictor_config::Host;
@@ -76,7 +75,7 @@ fn settings(
     let mut gateway = GatewaySettings::new(kind);
     gateway.key = flags.key_file.as_deref().map(read_key).transpose()?;
     gateway.address = flags.bind;
-    gateway.accept_limit = Duration::from_secs(flags.accept_seconds);
+    gateway.accept_limit = sidecar::shutdown_timeout(flags.accept_seconds);
 
     let name: ServiceName = flags.service.parse().map_err(Failure::because("-service"))?;
     let inbound_address = SocketAddr::new(flags.bind.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port);
@@ -109,9 +108,9 @@ mod tests {
         flags: GatewayFlags,
     }
 
-    fn read(kind: GatewayKind) -> Result<(GatewaySettings, SidecarSettings, PodSettings), Failure> {
+    fn read(kind: GatewayKind, more: &[String]) -> Result<(GatewaySettings, SidecarSettings, PodSettings), Failure> {
         let login = ["--server-address=server:8300", "--login-token-file=/token"].map(String::from);
-        let flags = Line::try_parse_from(kind.arguments("edge").into_iter().chain(login)).map(|line| line.flags);
+        let flags = Line::try_parse_from([&kind.arguments("edge"), &login[..], more].concat()).map(|line| line.flags);
         let variables = [("LICTOR_CA_PEM", "pem"), ("POD_UID", "u"), ("POD_IP", "10.1.1.1")];
         let variable = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, it)| (*it).to_owned());
         let host = Host { name: "here".into(), ..Host::default() };
@@ -121,7 +120,7 @@ mod tests {
     #[test]
     fn arguments_of_the_operator_yield_valid_settings() {
         for (kind, port) in [(GatewayKind::Ingress, 0), (GatewayKind::Terminating, TERMINATING_PORT)] {
-            let (gateway, settings, pod) = read(kind).unwrap();
+            let (gateway, settings, pod) = read(kind, &[]).unwrap();
             assert_eq!((gateway.kind, settings.validate()), (kind, Ok(())));
             assert_eq!(settings.services[0].inbound_address.port(), port);
             assert_eq!(settings.health_address.map(|address| address.port()), Some(HEALTH_PORT));
@@ -132,8 +131,17 @@ mod tests {
     }
 
     #[test]
+    fn longest_shutdown_has_a_deadline() {
+        let longest = ["accept", "drain"].map(|phase| format!("--{phase}-seconds={}", u64::MAX));
+        let (gateway, settings, _) = read(GatewayKind::Ingress, &longest).unwrap();
+
+        assert!(settings.drain_limit > gateway.accept_limit);
+        assert!(std::time::Instant::now().checked_add(settings.drain_limit).is_some());
+    }
+
+    #[test]
     fn missing_key_file_is_named() {
-        let error = read(GatewayKind::Api).unwrap_err().to_string();
+        let error = read(GatewayKind::Api, &[]).unwrap_err().to_string();
         assert!(error.starts_with(&format!("-key-file {KEY_FILE}: ")), "{error}");
     }
 }

@@ -348,9 +348,14 @@ impl MemberFlags {
             health_address: self.health_address.0.map(|health| in_family_of(address, health)),
             http_address: None,
             dns_address: None,
-            drain_limit: Duration::from_secs(self.drain_seconds),
+            drain_limit: shutdown_timeout(self.drain_seconds),
         })
     }
+}
+
+/// Caps `seconds` at 136 years. A deadline much further away overflows the clock.
+pub(super) fn shutdown_timeout(seconds: u64) -> Duration {
+    Duration::from_secs(seconds.min(u32::MAX.into()))
 }
 
 /// Widens `0.0.0.0` to `::`, which accepts both families, if the advertised address is IPv6.
@@ -418,6 +423,14 @@ mod tests {
         assert_eq!(inbound, [20000, 20002]);
         assert_eq!(settings.health_address, "0.0.0.0:20001".parse().ok());
         assert_eq!(settings.http_address, "127.0.0.1:8500".parse().ok());
+    }
+
+    #[test]
+    fn longest_drain_has_a_deadline() {
+        let settings = read(&[SERVER, &format!("--drain-seconds={}", u64::MAX)], &[]).unwrap();
+
+        assert!(settings.drain_limit >= Duration::from_secs(u32::MAX.into()));
+        assert!(std::time::Instant::now().checked_add(settings.drain_limit + STOP_SLACK).is_some());
     }
 
     #[test]
