@@ -132,3 +132,21 @@ pub(crate) fn record(head: Option<&crate::head::Head>) -> crate::telemetry::acce
         route: None,
     }
 }
+
+/// Sends on `stream` until the buffers on its way are full.
+#[cfg(test)]
+pub(crate) async fn fill(stream: &mut h2::SendStream<bytes::Bytes>) {
+    let mut idle_turns = 0;
+
+    while idle_turns < 1000 {
+        stream.reserve_capacity(64 * 1024);
+        match stream.capacity() {
+            0 => idle_turns += 1,
+            capacity => {
+                stream.send_data(vec![0; capacity].into(), false).unwrap();
+                idle_turns = 0;
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+}

@@ -210,7 +210,7 @@ impl Response {
 }
 
 /// Responds with `name` and the request's head. `/silent` gets no response, `/endless` one without end, and `/quiet`
-/// one whose body never begins.
+/// one whose body never begins. `/early` gets one at once, and its upload is never read.
 async fn start_backend(name: String, tasks: &Tasks) -> SocketAddr {
     async fn serve(name: String, stream: TcpStream) -> io::Result<()> {
         const UNSIZED: &[u8] = b"HTTP/1.1 200 OK\r\n\r\n";
@@ -225,6 +225,10 @@ async fn start_backend(name: String, tasks: &Tasks) -> SocketAddr {
             match body.split(' ').nth(1) {
                 Some("/silent") => break,
                 Some("/quiet") => break stream.write_all(UNSIZED).await?,
+                Some("/early") => {
+                    stream.write_all(b"HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\n\r\n").await?;
+                    return std::future::pending().await;
+                }
                 Some("/endless") => {
                     stream.write_all(UNSIZED).await?;
                     tokio::io::copy(&mut tokio::io::repeat(0), &mut stream).await?;

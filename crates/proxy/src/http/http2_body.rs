@@ -43,6 +43,7 @@ struct Queue {
     end: Option<Result<Option<HeaderMap>, h2::Error>>,
     /// Signalled when the body is complete.
     completion: Option<oneshot::Sender<()>>,
+    discards_on_reset: bool,
     notifier: Arc<Notifier>,
 }
 
@@ -67,7 +68,7 @@ impl Http2Body {
         let queue = Arc::new_cyclic(|queue| {
             let notifier = Notifier { queue: queue.clone(), arrivals: arrivals.clone(), reader: Mutex::default() };
             let (chunks, tail, notifier) = (VecDeque::new(), BytesMut::new(), Arc::new(notifier));
-            Mutex::new(Queue { stream, chunks, tail, end: None, completion, notifier })
+            Mutex::new(Queue { stream, chunks, tail, end: None, completion, discards_on_reset: false, notifier })
         });
 
         if is_empty {
@@ -77,6 +78,13 @@ impl Http2Body {
 
         queue.lock().fill();
         Self { queue, remaining: length, hides_end: true }
+    }
+
+    /// Makes a reset before the end discard the unread data. A cancelled upload would otherwise hold the connection's
+    /// window for as long as its server does not read.
+    pub(super) fn discarding_on_reset(self) -> Self {
+        self.queue.lock().discards_on_reset = true;
+        self
     }
 
     /// Whether the stream has ended and all its data has been taken. Trailers may remain.
@@ -195,7 +203,23 @@ impl Queue {
             // The receiver may have gone.
             let _ = completion.send(());
         }
+
+        if end.is_err() && self.discards_on_reset {
+            self.discard();
+        }
         self.end = Some(end);
+    }
+
+    /// Drops the unread data, and opens the window for it.
+    fn discard(&mut self) {
+        let unread = self.unread();
+        if unread == 0 {
+            return;
+        }
+
+        (self.chunks, self.tail) = Default::default();
+        // Fails only if the stream has ended, and h2 has released the data.
+        let _ = self.stream.flow_control().release_capacity(unread);
     }
 
     fn is_empty(&self) -> bool {
@@ -211,11 +235,7 @@ impl Queue {
 impl Drop for Queue {
     /// h2 would count the unread data against the connection's window for as long as the stream's other half is open.
     fn drop(&mut self) {
-        let unread = self.unread();
-        if unread > 0 {
-            // Fails only if the stream has ended, and h2 has released the data.
-            let _ = self.stream.flow_control().release_capacity(unread);
-        }
+        self.discard();
     }
 }
 

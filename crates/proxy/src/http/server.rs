@@ -41,6 +41,9 @@ pub(super) const STREAM_WINDOW: u32 = 256 * 1024;
 pub(super) const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// The most bytes that are queued for sending, per HTTP/2 stream.
 pub(super) const SEND_BUFFER: usize = 64 * 1024;
+/// The streams whose frames h2 ignores for a second after their reset. For others it sends a reset for each frame, which
+/// both ends count as an attack, and a request's trailers end the connection.
+pub(super) const RESET_STREAMS_MAX: usize = 4096;
 /// Timeout for a request head, from its first byte.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -7,6 +7,7 @@ use h2::Reason;
 use super::*;
 use crate::edge::connection::OPEN_TIMEOUT;
 use crate::io::memory::{FORCED, Pressure};
+use crate::testing::fill;
 use crate::testing::loopback::counted;
 
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -96,40 +97,82 @@ async fn http2_stream_that_is_not_read_is_reset_and_one_that_waits_for_its_backe
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_of_small_frames_within_the_window_keeps_the_connection() {
-    assert_connection_survives(&upload_of_single_bytes(1, b"", 30_000)).await;
+    assert_connection_survives(&[[upload_head(1, b""), single_bytes(1, 30_000)].concat()]).await;
 }
 
 #[tokio::test]
-async fn small_frames_that_cross_a_reset_keep_the_connection() {
-    // The first byte exceeds `content-length: 0`, so the gateway resets the stream and discards the others.
-    let upload = |nth: u32| upload_of_single_bytes(2 * nth + 1, b"\x0f\x0d\x010", 300);
+async fn frames_that_cross_a_reset_keep_the_connection() {
+    // More than the 50 reset streams that h2 remembers by default.
+    let ids = (0..120).map(|nth: u32| 2 * nth + 1);
+    // The first byte exceeds `content-length: 0`, so the gateway resets the stream.
+    let rejected = |id| [upload_head(id, b"\x0f\x0d\x010"), single_bytes(id, 1)].concat();
+    let data = |id| single_bytes(id, 100);
+    let trailers = |id: u32| [&[0, 0, 5, 1, 5][..], &id.to_be_bytes(), b"\0\x01x\x01y"].concat();
 
-    assert_connection_survives(&Vec::from_iter((0..50).flat_map(upload))).await;
+    for late in [data, trailers] {
+        let bursts = [ids.clone().flat_map(rejected).collect(), ids.clone().flat_map(late).collect()];
+        assert_connection_survives(&bursts).await;
+    }
 }
 
-/// The frames of a POST of `/silent` on the stream `id`, with the encoded `headers`.
-fn upload_of_single_bytes(id: u32, headers: &[u8], bytes: usize) -> Vec<u8> {
-    let (id, block) = (id.to_be_bytes(), [b"\x83\x86\x04\x07/silent\x01\x01x", headers].concat());
-    let data = [&[0, 0, 1, 0, 0][..], &id, b"!"].concat();
+/// The frame that begins a POST of `/silent` on the stream `id`, with the encoded `headers`.
+fn upload_head(id: u32, headers: &[u8]) -> Vec<u8> {
+    let block = [b"\x83\x86\x04\x07/silent\x01\x01x", headers].concat();
 
-    [&[0, 0, block.len() as u8, 1, 4][..], &id, &block, &data.repeat(bytes)].concat()
+    [&[0, 0, block.len() as u8, 1, 4][..], &id.to_be_bytes(), &block].concat()
 }
 
-/// Sends `frames` and a ping, and waits for the ping's acknowledgement.
-async fn assert_connection_survives(frames: &[u8]) {
+fn single_bytes(id: u32, frames: usize) -> Vec<u8> {
+    [&[0, 0, 1, 0, 0][..], &id.to_be_bytes(), b"!"].concat().repeat(frames)
+}
+
+/// Sends each of `bursts` with a ping, and waits for the ping's acknowledgement.
+async fn assert_connection_survives(bursts: &[Vec<u8>]) {
     const PING: u8 = 6;
     const GOAWAY: u8 = 7;
 
     let gateway = start().await;
     let ping = [&[0, 0, 8, PING][..], &[0; 13]].concat();
-    let mut stream = begin(&gateway, 80, &[PREFACE, frames, &ping].concat()).await;
+    let mut stream = begin(&gateway, 80, PREFACE).await;
 
-    let mut header = [0; 9];
-    while header[3] != PING {
-        soon(stream.read_exact(&mut header)).await.unwrap();
-        let mut payload = vec![0; header[2].into()];
-        soon(stream.read_exact(&mut payload)).await.unwrap();
-        assert_ne!(header[3], GOAWAY, "{}", String::from_utf8_lossy(&payload));
+    for frames in bursts {
+        stream.write_all(&[&frames[..], &ping].concat()).await.unwrap();
+
+        let mut header = [0; 9];
+        while header[3] != PING {
+            soon(stream.read_exact(&mut header)).await.unwrap();
+            let mut payload = vec![0; header[2].into()];
+            soon(stream.read_exact(&mut payload)).await.unwrap();
+            assert_ne!(header[3], GOAWAY, "{}", String::from_utf8_lossy(&payload));
+        }
+    }
+}
+
+#[tokio::test]
+async fn uploads_that_are_cancelled_after_their_responses_free_the_window() {
+    let gateway = start().await;
+    let mut client = gateway.http2(gateway.connect(80).await).await;
+    let mut post = || client.send_request(request("/early").body(()).unwrap(), false).unwrap();
+
+    // Together, their windows exceed the connection's.
+    let mut uploads = Vec::new();
+    for _ in 0..6 {
+        let (response, upload) = post();
+        assert_eq!(soon(response).await.unwrap().status(), 202);
+        uploads.push(upload);
+    }
+
+    for upload in &mut uploads {
+        fill(upload).await;
+    }
+    for upload in &mut uploads {
+        upload.send_reset(Reason::CANCEL);
+    }
+
+    let (_response, mut next) = post();
+    next.reserve_capacity(1);
+    while next.capacity() == 0 {
+        soon(std::future::poll_fn(|cx| next.poll_capacity(cx))).await.unwrap().unwrap();
     }
 }
 

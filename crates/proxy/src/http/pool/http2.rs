@@ -30,7 +30,7 @@ use crate::http::message::Hop;
 use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
 use crate::http::send_backlog::SendBacklog;
-use crate::http::server::{CONNECTION_WINDOW, SEND_BUFFER, STREAM_WINDOW};
+use crate::http::server::{CONNECTION_WINDOW, RESET_STREAMS_MAX, SEND_BUFFER, STREAM_WINDOW};
 use crate::io::socket;
 use crate::io::stream::Stream;
 
@@ -38,9 +38,6 @@ use crate::io::stream::Stream;
 const INITIAL_STREAMS: usize = 100;
 /// h2 ends the connection for a head far beyond this. [`RESPONSE_HEAD_MAX`] fails only the request.
 const HEADER_LIST_MAX: u32 = 1024 * 1024;
-/// The cancelled streams whose late frames are ignored. For others h2 answers each frame with a reset, which servers
-/// count as an attack.
-const CANCELLED_STREAMS_MAX: usize = 4096;
 /// How long streams outlive an outage of the network: as long as keepalive lets an idle connection.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
@@ -82,7 +79,7 @@ impl Http2 {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
         builder.initial_max_send_streams(INITIAL_STREAMS).max_send_buffer_size(SEND_BUFFER).enable_push(false);
-        builder.max_header_list_size(HEADER_LIST_MAX).max_concurrent_reset_streams(CANCELLED_STREAMS_MAX);
+        builder.max_header_list_size(HEADER_LIST_MAX).max_concurrent_reset_streams(RESET_STREAMS_MAX);
         // Frames in flight after a cancellation count towards both limits for the connection's life.
         builder.max_local_error_reset_streams(None).data_frame_budget(usize::MAX);
         // No pings: an older sidecar passes them to the application, and gRPC servers disconnect for frequent ones.

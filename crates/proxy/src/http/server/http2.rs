@@ -22,7 +22,9 @@ use super::downstream::Downstream;
 use super::protocol_errors::ProtocolErrors;
 use super::pseudo_headers::PseudoHeaders;
 use super::watchdog::{Alarm, OpenStream, Watchdog};
-use super::{Closing, HEAD_TIMEOUT, HTTP2_PREFACE, Incoming, Responding, SEND_BUFFER, STREAM_WINDOW, Server};
+use super::{
+    Closing, HEAD_TIMEOUT, HTTP2_PREFACE, Incoming, RESET_STREAMS_MAX, Responding, SEND_BUFFER, STREAM_WINDOW, Server,
+};
 use crate::head::Response;
 use crate::http::batch::Batch;
 use crate::http::exchange::Client;
@@ -62,7 +64,7 @@ impl Server {
         builder.max_concurrent_streams(limits.streams).max_send_buffer_size(SEND_BUFFER);
         builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
         builder.max_pending_accept_reset_streams(limits.pending_resets);
-        builder.max_local_error_reset_streams(limits.provoked_resets);
+        builder.max_local_error_reset_streams(limits.provoked_resets).max_concurrent_reset_streams(RESET_STREAMS_MAX);
         // Small frames do not stay in h2, and its budget would count those that cross a reset for the connection's life.
         builder.data_frame_budget(usize::MAX);
 
@@ -112,7 +114,7 @@ impl Server {
         let body = if stream.is_end_stream() {
             Incoming::Complete(Bytes::new())
         } else {
-            let body = Http2Body::new(stream, &head.headers, None, arrivals);
+            let body = Http2Body::new(stream, &head.headers, None, arrivals).discarding_on_reset();
             Incoming::Http2(Reader { body, _open: open.clone() })
         };
         let responding = Arc::clone(&self.handler).handle(head.into(), body, Arc::clone(&self.client));

@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::yield_now;
 
 use super::http2::{Call, receive, request, soon};
+use crate::testing::fill;
 use crate::tests::http::Mesh;
 
 const WINDOW: u32 = 1 << 30;
@@ -78,23 +79,6 @@ fn spawn_freezable(mesh: &Mesh, connection: impl Future<Output = ()> + Send + 's
         }
     });
     freezer
-}
-
-/// Sends on `stream` until the buffers on its way are full.
-async fn fill(stream: &mut SendStream<Bytes>) {
-    let mut idle_turns = 0;
-
-    while idle_turns < 1000 {
-        stream.reserve_capacity(64 * 1024);
-        match stream.capacity() {
-            0 => idle_turns += 1,
-            capacity => {
-                stream.send_data(vec![0; capacity].into(), false).unwrap();
-                idle_turns = 0;
-            }
-        }
-        yield_now().await;
-    }
 }
 
 /// Sends small messages one by one to a frozen `receiver`, and returns the number of frames in which they arrive.
