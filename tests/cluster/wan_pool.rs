@@ -37,6 +37,13 @@ async fn three_servers(directory: &Path) -> (Vec<Agent>, Vec<String>) {
     (servers, addresses)
 }
 
+async fn rotate_key(client: &Client) {
+    let (new, old) = (json!({ "Key": SECOND_KEY }), json!({ "Key": FIRST_KEY }));
+    client.post_json(KEYRING, &[], &new).await.expect("the key is installed");
+    client.put_bytes(KEYRING, &[], Bytes::from(new.to_string())).await.expect("the key is used");
+    client.delete_json(KEYRING, &[], &old).await.expect("the old key is removed");
+}
+
 /// Waits until both pools have `members` members, which all respond and hold only `key`.
 async fn wait_for_keys(client: &Client, key: &str, members: usize) {
     eventually(&format!("{members} members in both pools"), LIMIT, || async {
@@ -82,11 +89,30 @@ async fn new_servers_get_the_rotated_keys_of_both_pools() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (mut servers, addresses) = three_servers(directory.path()).await;
     let client = servers[0].client();
-    let (new, old) = (json!({ "Key": SECOND_KEY }), json!({ "Key": FIRST_KEY }));
-    client.post_json(KEYRING, &[], &new).await.expect("the key is installed");
-    client.put_bytes(KEYRING, &[], Bytes::from(new.to_string())).await.expect("the key is used");
-    client.delete_json(KEYRING, &[], &old).await.expect("the old key is removed");
+    rotate_key(&client).await;
 
     servers.extend([3, 4].map(|number| start(directory.path(), number, &next_address(), &addresses)));
+    wait_for_keys(&client, SECOND_KEY, 5).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_servers_that_first_reach_only_each_other_join_the_rest() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (servers, addresses) = three_servers(directory.path()).await;
+    let client = servers[0].client();
+    rotate_key(&client).await;
+
+    // Until they get the new key, these two can gossip only with each other.
+    for server in &servers {
+        server.pause(true);
+    }
+    let new = [3, 4].map(|number| start(directory.path(), number, &next_address(), &addresses));
+    let path = format!("/v1/agent/join/{}", new[1].address);
+    let join = async || new[0].client().put_bytes(&path, &[], Bytes::new()).await.map_err(|error| error.to_string());
+    eventually("a pool of two", LIMIT, join).await;
+
+    for server in &servers {
+        server.pause(false);
+    }
     wait_for_keys(&client, SECOND_KEY, 5).await;
 }

@@ -60,6 +60,7 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
             (failures, joined) = (0, true);
             pools.joined.send_replace(true);
             tokio::time::sleep(LOOK_INTERVAL).await;
+            leave_minority(&pools, &pool, &agent).await;
             continue;
         }
         match look_for_others(&pools, &agent, &join).await {
@@ -96,6 +97,27 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
         }
         tokio::time::sleep(backoff.after(failures, &*agent.rng)).await;
         failures = failures.saturating_add(1);
+    }
+}
+
+/// Joins the pool of the other servers if this server's has too few members to be theirs. New servers that start
+/// together may have reached only each other, and are then never alone.
+async fn leave_minority(pools: &Pools, pool: &Gossip, agent: &Agent) {
+    if !agent.identity.server {
+        return;
+    }
+    let Ok(Report::Status(status)) = agent.datacenter.operate(&agent.tokens.agent(), Operation::Status).await else {
+        return;
+    };
+
+    let Ok(living) = pool.with_core(|core, _| core.living_count()).await else { return };
+    if status.leader.is_none() || living > status.servers.len() / 2 {
+        return;
+    }
+
+    let join = agent.config.load().join.clone();
+    if let Err(error) = look_for_others(pools, agent, &join).await {
+        tracing::debug!(%error, "failed to join the LAN gossip pool of the other servers");
     }
 }
 
