@@ -4,6 +4,7 @@
 //! its consistency mode and is then served from the local snapshot, so any server can serve any read and blocking
 //! queries cost the leader nothing.
 
+pub(crate) mod contested_keys;
 mod extension;
 pub(crate) mod heard;
 mod inquiries;
@@ -113,6 +114,7 @@ pub struct ServerDatacenter {
     pub(crate) authorizer: Authorizer,
     pub(crate) wan_relay: wan_relay::WanRelay,
     pub(crate) write_batcher: WriteBatcher,
+    pub(crate) contested_keys: contested_keys::ContestedKeys,
     pub(crate) replication: Replication,
     pub(crate) members: MemberTable,
     pub(crate) sidecars: sidecars::Sidecars,

@@ -10,6 +10,7 @@
 mod audience;
 mod grant;
 mod login_token;
+mod lost_writes;
 pub(crate) mod reserved_keys;
 mod version;
 mod viewer;

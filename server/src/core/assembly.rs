@@ -18,6 +18,7 @@ use crate::archive::restore::Job;
 use crate::audit_log::AuditLog;
 use crate::cluster::Cluster;
 use crate::datacenter::ServerDatacenter;
+use crate::datacenter::contested_keys::ContestedKeys;
 use crate::datacenter::wan_relay::WanRelay;
 use crate::datacenter::writer::RaftWriter;
 use crate::features::Features;
@@ -111,6 +112,7 @@ pub(super) fn assemble(shared: Shared, inputs: Inputs<'_>) -> ServerDatacenter {
         authorizer,
         wan_relay,
         write_batcher,
+        contested_keys: ContestedKeys::default(),
         replication: Replication::default(),
         members: MemberTable::default(),
         sidecars: Default::default(),

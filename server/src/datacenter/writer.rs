@@ -118,7 +118,7 @@ impl RaftWriter {
         }
     }
 
-    fn leader_time(&self) -> Timestamp {
+    pub(super) fn leader_time(&self) -> Timestamp {
         self.time.now(self.now(), self.consensus.term())
     }
 }

@@ -141,7 +141,7 @@ impl ServerDatacenter {
             let rewrite = authorized.spare_reserved_keys(store);
             Ok::<_, ApiError>((authorized, rewrite))
         };
-        let (authorized, rewrite) = if has_patterns {
+        let (mut authorized, rewrite) = if has_patterns {
             // Validation compiles regular expressions, and `look` would block Raft's apply meanwhile.
             Box::pin(offload::run(true, || authorize(&self.published.load()))).await??
         } else {
@@ -149,7 +149,19 @@ impl ServerDatacenter {
         };
         self.admit_features_of(authorized.get()).await?;
 
+        let mut permit = None;
+        if authorized.is_large_and_conditional() {
+            if let Some(key) = authorized.contested_key() {
+                permit = Box::pin(self.contested_keys.acquire(key)).await;
+            }
+            if authorized.forfeit_if_lost(&self.published.load(), self.writer.leader_time()) {
+                // It changes nothing, so the next write need not wait for it.
+                permit = None;
+            }
+        }
+
         let mut outcome = self.writer.propose(request_id, authorized).await?;
+        drop(permit);
 
         rewrite.restore(&mut outcome.effect);
         rules.filter_effect(&mut outcome.effect);
@@ -165,5 +177,31 @@ impl ServerDatacenter {
         }
 
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_types::command::{Effect, KvCommand};
+    use lictor_types::{Index, KvVerb};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_of_a_large_check_and_set_gets_its_first_outcome() {
+        let server = crate::testing::server().await;
+        let datacenter = &server.datacenter;
+        let write = async |request_id, verb| {
+            let command = Command::Kv(KvCommand { verb, key: "ring".into(), value: vec![1; 8192], flags: 0 });
+            datacenter.write_here(&Credential::anonymous(), request_id, command).await.unwrap().effect
+        };
+        let [winner, loser, deletion] = [(); 3].map(|()| datacenter.writer.new_request_id());
+
+        assert_eq!(write(winner, KvVerb::Cas(Index(0))).await, Effect::Applied);
+        assert_eq!(write(loser, KvVerb::Cas(Index(0))).await, Effect::NotApplied);
+        assert_eq!(write(winner, KvVerb::Cas(Index(0))).await, Effect::Applied, "although the key exists now");
+
+        write(deletion, KvVerb::Delete).await;
+        assert_eq!(write(loser, KvVerb::Cas(Index(0))).await, Effect::NotApplied, "although the key is free now");
     }
 }

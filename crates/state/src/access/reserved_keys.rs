@@ -158,6 +158,6 @@ fn deletion(verb: Verb, key: String) -> KvOperation {
     KvOperation { verb, key, value: Vec::new(), flags: 0, index: Index(0), session: String::new() }
 }
 
-fn on_key(operation: &TransactionOperation) -> Option<&KvOperation> {
+pub(super) fn on_key(operation: &TransactionOperation) -> Option<&KvOperation> {
     if let TransactionOperation::Kv(operation) = operation { Some(operation) } else { None }
 }
