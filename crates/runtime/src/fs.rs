@@ -83,6 +83,12 @@ pub trait Fs: Send + Sync + 'static {
     /// `WouldBlock` if the lock is already held.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>>;
 
+    /// The space that is left on the file system of `path`, if that is known.
+    #[doc(hidden)]
+    fn free_bytes(&self, _path: &Path) -> Option<u64> {
+        None
+    }
+
     /// Stores a few bytes under `name` in shared memory, replacing the previous value; `None` deletes it. The value
     /// survives a process restart but not a reboot, and is never written to disk.
     ///
@@ -207,6 +213,12 @@ pub fn write_whole(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> io::Result<()> {
 pub struct RealFs;
 
 impl Fs for RealFs {
+    fn free_bytes(&self, path: &Path) -> Option<u64> {
+        let usage = rustix::fs::statvfs(path).ok()?;
+        // A file system without a size, such as ramfs, reports zeros.
+        (usage.f_blocks > 0).then(|| usage.f_bavail.saturating_mul(usage.f_frsize))
+    }
+
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
     }

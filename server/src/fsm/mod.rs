@@ -4,6 +4,7 @@ mod injected_faults;
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lictor_runtime::{Bug, Rng};
 use lictor_state::published::Published;
@@ -22,13 +23,15 @@ pub struct Fsm {
     hasher: Arc<StateHasher>,
     faults: InjectedFaults,
     time: Arc<MonotonicTime>,
+    /// Whether the last batch committed a restore.
+    has_restored: AtomicBool,
 }
 
 impl Fsm {
     /// Creates the writer of `published`. It passes the state to `hasher` at each comparison marker and advances
     /// `time`.
     pub fn new(published: Arc<Published>, hasher: Arc<StateHasher>, time: Arc<MonotonicTime>, rng: &dyn Rng) -> Self {
-        Self { published, hasher, faults: InjectedFaults::new(rng), time }
+        Self { published, hasher, faults: InjectedFaults::new(rng), time, has_restored: AtomicBool::new(false) }
     }
 }
 
@@ -72,6 +75,7 @@ impl Fsm {
             let mut changes = Changes::default();
             let mut outcomes = Vec::with_capacity(entries.len());
             let last = entries.len().saturating_sub(1);
+            let restored_at = store.restored_at();
 
             for (position, entry) in entries.iter_mut().enumerate() {
                 // The author, for the history of changes.
@@ -88,6 +92,7 @@ impl Fsm {
             }
 
             self.time.observe(store.leader_time());
+            self.has_restored.store(store.restored_at() != restored_at, Ordering::Relaxed);
             (outcomes, self.faults.changes(changes))
         })
     }
@@ -156,6 +161,10 @@ impl StateMachine for Fsm {
         } else {
             apply()
         }
+    }
+
+    fn has_replaced_state(&self) -> bool {
+        self.has_restored.load(Ordering::Relaxed)
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {

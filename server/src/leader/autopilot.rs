@@ -2,7 +2,7 @@
 //!
 //! A server is healthy if it is an alive member, responds to the leader in time, is not far behind, and has the
 //! majority's state hash. It becomes unhealthy after two consecutive failed checks, so one slow response from a busy
-//! machine does not count.
+//! machine does not count. A server with a full disk is reported as unhealthy at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -159,7 +159,8 @@ pub(crate) fn state(datacenter: &ServerDatacenter) -> AutopilotState {
                 },
                 last_term: if leader { status.last_log_term } else { progress.map_or(0, |it| it.term) },
                 last_index: if leader { status.last_log } else { status.matched.get(&server.id).copied().unwrap_or(0) },
-                healthy,
+                // Not in the table, by which autopilot replaces voters: a full server still has its data and its vote.
+                healthy: healthy && !datacenter.consensus.is_disk_full(server.id),
                 stable_since,
                 differs_at: datacenter.state_hashes.differs_at(server.id),
                 redundancy_zone: zone_tag.and_then(|tag| zone(&store, &server.server.name, tag)),

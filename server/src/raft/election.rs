@@ -25,6 +25,8 @@ use super::types::{ServerId, Types};
 const TICK: Duration = Duration::from_millis(50);
 /// The largest factor of the election timeout's jitter: 550 to 800 ms by default, so split votes are rare.
 const JITTER_MAX: f64 = 1.45;
+/// A server with a full disk waits this many election timeouts, so that it leads only if no other can.
+const FULL_DISK_FACTOR: f64 = 4.0;
 /// A stall that is worth a warning.
 const LONG_STALL: Duration = Duration::from_millis(500);
 
@@ -58,14 +60,15 @@ impl ElectionTimer {
             let is_paused = pauses_heartbeats(timeouts, quorum_at.elapsed());
             self.links.heartbeats_paused.store(is_paused, Ordering::Relaxed);
             self.raft.runtime_config().heartbeat(!is_paused);
-            let may_campaign = !self.log.is_full() && self.reverted.borrow().is_none();
+            let may_campaign = self.log.has_space_for_a_term() && self.reverted.borrow().is_none();
+            let delay_factor = if self.log.is_full() { FULL_DISK_FACTOR } else { 1.0 };
             // The library elects a sole voter at once.
             self.raft.runtime_config().elect(is_sole_voter && may_campaign);
             let term = vote.leader_id.term;
             let last_counted = *counted.get_or_insert(term);
             if leads || is_sole_voter || !may_campaign {
                 contact.restart_timer();
-            } else if contact.timer() >= timeouts.election().mul_f64(jitter) {
+            } else if contact.timer() >= timeouts.election().mul_f64(jitter * delay_factor) {
                 if !vote.is_committed() && term > last_counted {
                     counted = Some(term);
                     timeouts.back_off();
@@ -77,7 +80,8 @@ impl ElectionTimer {
                     return;
                 }
             }
-            self.sleep(timeouts.election().mul_f64(jitter).saturating_sub(contact.timer()).min(TICK)).await;
+            self.sleep(timeouts.election().mul_f64(jitter * delay_factor).saturating_sub(contact.timer()).min(TICK))
+                .await;
         }
     }
 

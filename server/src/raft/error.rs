@@ -61,7 +61,7 @@ pub enum ProposeError {
         limit: usize,
     },
     /// The disk is full. It was not applied.
-    #[error("the disk of the leader is full: free up space in its data directory")]
+    #[error("the disk of the leader is full, or that of a server in its quorum: free up space in the data directory")]
     NoSpace,
     /// The envelope does not fit an entry. It was not applied.
     #[error("the write takes {bytes} bytes; at most {limit} are allowed")]

@@ -15,12 +15,14 @@
 mod address_overrides;
 mod batch;
 mod codec;
+mod compaction;
 mod contact;
 mod data_directory;
 mod disk_pacing;
 mod election;
 mod error;
 mod executor;
+mod full_disk;
 mod log;
 mod membership;
 mod network;
@@ -35,12 +37,13 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod threads;
+mod throttle;
 mod timeouts;
 mod types;
 mod wire;
 
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use lictor_config::RaftLog;
@@ -48,8 +51,7 @@ use lictor_runtime::transport::SharedTransport;
 use lictor_runtime::{Bug, PeerIdentity, Stream, Tasks};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{AsyncRuntime, Raft, RaftMetrics, ServerState};
-use rand::RngExt;
+use openraft::{Raft, RaftMetrics, ServerState};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -65,8 +67,8 @@ pub use state_machine::{SnapshotView, StateMachine};
 pub use status::{Leader, Role, RoleCounters, ServerProgress, Status};
 pub use types::{Server, ServerId, ServerIdError};
 
+use compaction::Compactor;
 use election::ElectionTimer;
-use executor::Executor;
 use log::{Log, LogStore};
 use network::{Dialler, Links};
 use proposer::Proposal;
@@ -75,6 +77,7 @@ use serve::Service;
 use snapshot::SnapshotStore;
 use state_machine::Applier;
 use threads::Threads;
+use throttle::Throttle;
 use timeouts::Timeouts;
 use types::{LogId, Types};
 
@@ -86,12 +89,6 @@ pub const HEARTBEAT_LOG_TARGET: &str = "openraft::core::heartbeat::worker";
 const READ_QUEUE: usize = 16_384;
 /// The upper bound of the entry size setting: an entry must fit in a network frame.
 const ENTRY_LIMIT: usize = 16 << 20;
-/// Interval between checks for a full disk.
-const FULL_DISK_LOOK: Duration = Duration::from_millis(500);
-/// Interval between checks for log compaction.
-const LOG_LOOK: Duration = Duration::from_millis(100);
-/// The minimum number of entries purged at a time.
-const REMOVED_AT_ONCE: u64 = 256;
 /// Stopping takes at most this long.
 const STOP_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -131,6 +128,8 @@ struct Inner {
     /// Set during a leadership transfer, when the lease must not be used.
     transferring: watch::Sender<Option<Instant>>,
     compaction: watch::Sender<RaftLog>,
+    /// Set on a leader whose quorum needs a follower with a full disk.
+    quorum_lacks_space: AtomicBool,
     threads: Threads,
     tasks: Tasks,
 }
@@ -183,10 +182,13 @@ impl Consensus {
             }
             .run(),
         );
+        let throttle = Throttle::default();
         let service = Arc::new(Service {
             raft: raft.clone(),
             directory,
-            snapshots,
+            log: log.clone(),
+            throttle: throttle.clone(),
+            snapshots: snapshots.clone(),
             drive: settings.drive,
             links: links.clone(),
             heartbeat: settings.heartbeat(),
@@ -203,7 +205,7 @@ impl Consensus {
         // Batches form on the caller's runtime, after the requests that are ready there. Raft's thread would wake for
         // the first request and send it alone.
         let (proposals, waiting) = mpsc::channel(settings.proposal_queue);
-        tasks.spawn(proposer::run(raft.clone(), waiting, settings.entry_bytes, settings.deadline));
+        tasks.spawn(proposer::run(raft.clone(), waiting, throttle.clone(), settings.entry_bytes, settings.deadline));
         let (waiters, waiting) = mpsc::channel(READ_QUEUE);
         let reads = Reads {
             own: id,
@@ -215,7 +217,16 @@ impl Consensus {
         };
         tasks.spawn(reads.run(waiting));
         let compaction = watch::Sender::new(settings.kept_short);
-        threads::spawn_on(&threads.handle, &tasks, shorten_log(raft.clone(), compaction.subscribe()));
+        let compactor = Compactor {
+            raft: raft.clone(),
+            log: log.clone(),
+            segment_bytes: settings.log.segment_bytes,
+            snapshots,
+            links: links.clone(),
+            throttle,
+            settings: compaction.subscribe(),
+        };
+        threads::spawn_on(&threads.handle, &tasks, compactor.run());
         let metrics = raft.metrics();
         let transferring = watch::Sender::new(None);
         let consensus = Self {
@@ -234,12 +245,13 @@ impl Consensus {
                 waiters,
                 transferring,
                 compaction,
+                quorum_lacks_space: AtomicBool::new(false),
                 threads,
                 tasks,
             }),
         };
         let inner = &consensus.inner;
-        threads::spawn_on(&inner.threads.handle, &inner.tasks, step_aside_when_full(Arc::downgrade(inner)));
+        threads::spawn_on(&inner.threads.handle, &inner.tasks, full_disk::watch(Arc::downgrade(inner)));
         Ok(consensus)
     }
 
@@ -291,13 +303,13 @@ impl Consensus {
         if let Some(reason) = &*inner.fatal.borrow() {
             return Err(ProposeError::Fatal(reason.clone()));
         }
-        if inner.log.is_full() {
-            return Err(ProposeError::NoSpace);
-        }
 
         let leader = inner.leader.borrow();
         if leader.as_ref().is_none_or(|leader| leader.id != inner.id) {
             return Err(ProposeError::NotLeader(leader.clone()));
+        }
+        if inner.log.is_full() || inner.quorum_lacks_space.load(Ordering::Relaxed) {
+            return Err(ProposeError::NoSpace);
         }
 
         Ok(())
@@ -428,76 +440,4 @@ impl Consensus {
         }
         inner.threads.stop();
     }
-}
-
-/// While the disk is full, transfers leadership. [`ElectionTimer`] starts no election meanwhile.
-async fn step_aside_when_full(inner: Weak<Inner>) {
-    let mut aside = false;
-    loop {
-        tokio::time::sleep(FULL_DISK_LOOK).await;
-        let Some(inner) = inner.upgrade() else { return };
-        let full = inner.log.is_full();
-        if full != aside {
-            aside = full;
-            tracing::warn!(full, "disk space changed; this server does not run for leader while its disk is full");
-        }
-        let consensus = Consensus { inner };
-        if full
-            && consensus.is_leader()
-            && consensus.membership().voters.len() > 1
-            && let Err(error) = consensus.transfer_leader(None).await
-        {
-            tracing::warn!(%error, "the disk is full and leadership transfer failed");
-        }
-    }
-}
-
-/// Log compaction: takes a snapshot once enough entries were applied, and purges what it covers except for the trailing
-/// entries. Follows the current settings.
-///
-/// The library does the rest: it writes one snapshot at a time, never purges entries that no snapshot covers or that
-/// are being sent, and sends a snapshot to followers that need purged entries.
-async fn shorten_log(raft: Raft<Types, Applier>, settings: watch::Receiver<RaftLog>) {
-    let metrics = raft.metrics();
-    let mut by = *settings.borrow();
-    let mut look_at = next_look(by.snapshot_interval);
-    // The indexes up to which a snapshot and a purge were last requested.
-    let (mut requested, mut removed) = (0, 0);
-    loop {
-        // Poll on a timer, because Raft updates its metrics several times per entry.
-        tokio::time::sleep(LOG_LOOK).await;
-        let (applied, held) = {
-            let now = metrics.borrow_watched();
-            let after = |last: Option<LogId>| last.map_or(0, |last| last.index() + 1);
-            (after(now.last_applied), after(now.snapshot))
-        };
-        if by != *settings.borrow() {
-            by = *settings.borrow();
-            look_at = next_look(by.snapshot_interval);
-        }
-        if Instant::now() >= look_at {
-            look_at = next_look(by.snapshot_interval);
-            if applied >= held.max(requested) + u64::from(by.snapshot_threshold) {
-                requested = applied;
-                if raft.trigger().snapshot().await.is_err() {
-                    // Raft has shut down.
-                    return;
-                }
-            }
-        }
-        let removable = held.saturating_sub(by.trailing_logs.into());
-        if removable >= removed + REMOVED_AT_ONCE {
-            removed = removable;
-            if raft.trigger().purge_log(removable - 1).await.is_err() {
-                return;
-            }
-        }
-    }
-}
-
-/// When to check next whether a snapshot is due: immediately, or after one to two `interval`s. The jitter keeps servers
-/// from snapshotting together, which would slow the entire cluster.
-fn next_look(interval: Option<Duration>) -> Instant {
-    let delay = interval.map(|interval| Executor::thread_rng().random_range(interval..=interval * 2));
-    Instant::now() + delay.unwrap_or_default()
 }

@@ -163,6 +163,8 @@ pub(super) struct Links {
     not_before: Mutex<BTreeMap<String, Instant>>,
     /// The highest commit index sent to any server.
     pub(super) announced_commit: AtomicU64,
+    /// No earlier entry is sent, because that would delay its purge.
+    pub(super) replicated_from: AtomicU64,
 }
 
 impl Links {
@@ -189,6 +191,7 @@ impl Links {
             address_overrides: AddressOverrides::default(),
             not_before: Mutex::default(),
             announced_commit: AtomicU64::new(0),
+            replicated_from: AtomicU64::new(0),
         })
     }
 
@@ -430,7 +433,7 @@ impl RaftNetworkV2<Types> for PeerClient {
     ) -> Result<AppendEntriesResponse<Types>, RpcError> {
         let links = self.links.clone();
         match self.call(&links.append(&rpc, false), links.timeouts.rpc()).await? {
-            Reply::Appended => Ok(AppendEntriesResponse::Success),
+            Reply::Appended { .. } => Ok(AppendEntriesResponse::Success),
             Reply::AppendedPart(last) => Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into))),
             Reply::Conflict => Ok(AppendEntriesResponse::Conflict),
             Reply::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote.into())),

@@ -9,7 +9,9 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::{mpsc, oneshot};
 
+use super::log::Extent;
 use super::state_machine::Applier;
+use super::throttle::Throttle;
 use super::types::{Proposals, Types};
 use super::{Leader, ProposeError, batch};
 
@@ -33,6 +35,7 @@ type Replies = Vec<oneshot::Sender<Result<Vec<u8>, ProposeError>>>;
 pub(super) async fn run(
     raft: Raft<Types, Applier>,
     queue: mpsc::Receiver<Proposal>,
+    throttle: Throttle,
     entry_bytes: usize,
     deadline: Duration,
 ) {
@@ -46,11 +49,12 @@ pub(super) async fn run(
 
     send_in_batches(queue, limits, size, |proposals| {
         let raft = raft.clone();
+        let throttle = throttle.clone();
         let data = Proposals(batch::join(proposals.iter().map(|proposal| &proposal.envelope[..])));
         let replies: Replies = proposals.into_iter().map(|proposal| proposal.reply).collect();
 
         async move {
-            let written = match tokio::time::timeout(deadline, write(&raft, data)).await {
+            let written = match tokio::time::timeout(deadline, write(&raft, &throttle, data)).await {
                 Ok(written) => written,
                 Err(_) => Err(unknown_outcome("no quorum of servers confirmed the write in time")),
             };
@@ -65,7 +69,13 @@ fn unknown_outcome(reason: &str) -> ProposeError {
 }
 
 /// Commits and applies one entry.
-async fn write(raft: &Raft<Types, Applier>, data: Proposals) -> Result<Vec<Vec<u8>>, ProposeError> {
+async fn write(
+    raft: &Raft<Types, Applier>,
+    throttle: &Throttle,
+    data: Proposals,
+) -> Result<Vec<Vec<u8>>, ProposeError> {
+    throttle.admit(Extent { entries: 1, bytes: data.0.len() as u64 }).await;
+
     loop {
         let (responder, outcome) = ProgressResponder::complete_only();
         raft.client_write_ff(data.clone(), Some(responder))

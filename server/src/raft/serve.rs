@@ -18,11 +18,13 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::codec;
 use super::data_directory::DataDirectory;
+use super::log::{Extent, Log};
 use super::network::Links;
 use super::settings::Drive;
 use super::snapshot::{Incoming, SnapshotStore};
 use super::state_machine::{Applier, blocking};
-use super::types::{ServerId, Types, Vote};
+use super::throttle::Throttle;
+use super::types::{Entry, Payload, ServerId, Types, Vote};
 use super::wire::{self, Candidacy, PIPELINE, Reply, Request};
 
 /// Timeout for the peer's hello.
@@ -51,6 +53,8 @@ pub enum ServeError {
 pub(super) struct Service {
     pub raft: Raft<Types, Applier>,
     pub directory: Arc<DataDirectory>,
+    pub log: Log,
+    pub throttle: Throttle,
     pub snapshots: SnapshotStore,
     pub drive: Drive,
     pub links: Arc<Links>,
@@ -152,6 +156,9 @@ impl Service {
             Request::Append { vote, previous, committed, entries, is_acknowledged } => {
                 let request = wire::append_request(vote, previous, committed, entries, &frame)
                     .map_err(|error| ServeError::Protocol(error.to_string()))?;
+                if !self.admit(&request.entries, frame.len()).await {
+                    return Ok(async { failed("its disk is full, or too slow to compact the log") }.boxed());
+                }
                 async move { service.append(request, is_acknowledged == Some(true)).await }.boxed()
             }
             Request::Vote(candidacy) => async move { service.vote(candidacy, true).await }.boxed(),
@@ -186,6 +193,18 @@ impl Service {
         })
     }
 
+    /// Waits until the log has space for `entries`, for as long as the leader waits. Returns whether it has.
+    async fn admit(&self, entries: &[Entry], bytes: usize) -> bool {
+        // A heartbeat brings the commit index, which compaction may need. Reads need a new leader's first entry.
+        let has_writes = entries.iter().any(|entry| matches!(entry.payload, Payload::Normal(_)));
+        if entries.is_empty() || (!has_writes && self.log.has_space_for_a_term()) {
+            return true;
+        }
+
+        let extent = Extent { entries: entries.len() as u64, bytes: bytes as u64 };
+        timeout(self.links.timeouts.rpc(), self.throttle.admit(extent)).await.is_ok()
+    }
+
     async fn append(&self, request: AppendEntriesRequest<Types>, is_acknowledged: bool) -> Reply {
         let (contact, timeouts) = (&self.links.contact, &self.links.timeouts);
         let (leader, previous) = (request.vote, request.prev_log_id);
@@ -194,7 +213,11 @@ impl Service {
         match self.raft.append_entries(request).await.map(Reply::from) {
             Ok(reply @ Reply::HigherVote(_)) => reply,
             Ok(Reply::Conflict) if is_acknowledged => self.revert(previous.map_or(0, |it| it.index())),
-            Ok(reply) => {
+            Ok(mut reply) => {
+                if let Reply::Appended { is_disk_full } = &mut reply {
+                    *is_disk_full = self.log.is_full().then_some(true);
+                }
+
                 contact.record_contact(leader);
                 // A longer silence was an outage, which no timeout should ride out.
                 if waited < timeouts.election() {
@@ -280,8 +303,11 @@ impl Service {
             Ok(finished) => finished,
             Err(error) => return failed(error),
         };
-        match self.raft.install_full_snapshot(current.vote, Snapshot { meta, snapshot }).await {
-            Ok(response) => Reply::Snapshot((&response.vote).into()),
+        match self.raft.install_full_snapshot(current.vote, Snapshot { meta, snapshot: snapshot.clone() }).await {
+            Ok(response) => {
+                self.snapshots.discard_if_unused(&snapshot);
+                Reply::Snapshot((&response.vote).into())
+            }
             Err(error) => failed(error),
         }
     }

@@ -110,7 +110,7 @@ impl Settings {
             // A restarted leader runs a new election instead of resuming leadership.
             enable_leader_restore: Some(false),
             removed_leader_step_down: StepDownPolicy::After(self.scaled(HEARTBEAT_MILLIS)),
-            // The library cannot reload these settings, so `shorten_log` triggers snapshots and purges.
+            // The library cannot reload these settings, so `Compactor` triggers snapshots and purges.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             snapshot_max_chunk_size: super::snapshot::CHUNK_BYTES as u64,

@@ -14,6 +14,7 @@ mod crashes;
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use lictor_runtime::fs::{File, Fs, Open, read_exact_at};
@@ -87,6 +88,7 @@ struct Sink<'a> {
     file: &'a dyn File,
     at: u64,
     sum: u32,
+    written: &'a AtomicU64,
 }
 
 impl Write for Sink<'_> {
@@ -94,6 +96,7 @@ impl Write for Sink<'_> {
         let bytes = &bytes[..bytes.len().min((WRITTEN_AT_ONCE - self.at % WRITTEN_AT_ONCE) as usize)];
         self.file.write_all_at(bytes, self.at)?;
         self.at += bytes.len() as u64;
+        self.written.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         self.sum = crc32c::crc32c_append(self.sum, bytes);
         if self.at.is_multiple_of(WRITTEN_AT_ONCE) {
             self.file.sync_data()?;
@@ -116,6 +119,20 @@ pub(super) struct SnapshotStore {
     names: Arc<Mutex<()>>,
     /// The file of each [`SnapshotFile`].
     opened: Arc<Mutex<Vec<Weak<dyn File>>>>,
+    pub gauges: Arc<SnapshotGauges>,
+}
+
+/// What compaction needs to know of the snapshots.
+#[derive(Default)]
+pub(super) struct SnapshotGauges {
+    /// The size of the snapshot that was installed last.
+    pub latest_bytes: AtomicU64,
+    /// How much was written since compaction last reset this.
+    pub written_bytes: AtomicU64,
+    /// Whether the last attempt to write one has failed.
+    pub has_failed: AtomicBool,
+    /// The index after the last entry that replaced the entire state.
+    pub replaced_before: AtomicU64,
 }
 
 fn damaged(path: &Path, why: &str) -> io::Error {
@@ -130,7 +147,7 @@ impl SnapshotStore {
                 fs.remove(&directory.join(name))?;
             }
         }
-        Ok(Self { fs, directory, names: Arc::default(), opened: Arc::default() })
+        Ok(Self { fs, directory, names: Arc::default(), opened: Arc::default(), gauges: Arc::default() })
     }
 
     /// The latest snapshot; a damaged one is an error, since the log before it is gone.
@@ -159,6 +176,7 @@ impl SnapshotStore {
         let path = self.path_of(meta);
         let temporary = path.with_extension("building.new");
         let built = self.write(&temporary, meta, write).and_then(|()| self.verify(temporary.clone()));
+        self.gauges.has_failed.store(built.is_err(), Ordering::Relaxed);
         if built.is_err() {
             // Free the space, since the disk is most likely full.
             let _ = self.fs.remove(&temporary);
@@ -185,7 +203,8 @@ impl SnapshotStore {
         head.extend_from_slice(&description);
         file.write_all_at(&head, 0)?;
         let start = head.len() as u64;
-        let mut sink = io::BufWriter::with_capacity(BUFFER_BYTES, Sink { file: &*file, at: start, sum: 0 });
+        let sink = Sink { file: &*file, at: start, sum: 0, written: &self.gauges.written_bytes };
+        let mut sink = io::BufWriter::with_capacity(BUFFER_BYTES, sink);
         write(&mut sink)?;
         let sink = sink.into_inner().map_err(io::IntoInnerError::into_error)?;
         let mut tail = Vec::with_capacity(TAIL as usize);
@@ -223,7 +242,19 @@ impl SnapshotStore {
         }
         self.fs.sync_dir(&self.directory)?;
         disk_pacing::free(removed);
+        self.gauges.latest_bytes.store(snapshot.len, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Removes a received snapshot unless it was installed. Raft ignores one that is outdated when it arrives.
+    pub(super) fn discard_if_unused(&self, received: &SnapshotFile) {
+        // An installed one has another name by now.
+        let _ = self.fs.remove(&received.path);
+    }
+
+    /// The space that is left for snapshots and the log, if that is known.
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        self.fs.free_bytes(&self.directory)
     }
 
     /// Whether no other snapshot is open. One that is on its way to a follower must stay readable after its removal.

@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -17,7 +18,7 @@ use super::types::{LogId, Outcomes, Payload, SnapshotMeta, StoredMembership, Typ
 
 /// Interval between attempts to write a snapshot to a full disk.
 const FULL_DISK_BACKOFF: Duration = Duration::from_secs(5);
-/// The maximum number of attempts, which covers an hour.
+/// The maximum number of attempts at a first snapshot, which covers an hour.
 const FULL_DISK_ATTEMPTS: u32 = 720;
 
 /// The replicated state, as consensus needs it.
@@ -37,6 +38,12 @@ pub trait StateMachine: Send + Sync + 'static {
     /// # Errors
     /// The content cannot be read or is not a state; then the state must be as before.
     fn restore(&self, from: &mut dyn Read) -> io::Result<()>;
+
+    /// Whether the last call of `apply` replaced the entire state. A snapshot then saves each start from replaying that.
+    #[doc(hidden)]
+    fn has_replaced_state(&self) -> bool {
+        false
+    }
 }
 
 /// A frozen view of the state.
@@ -113,7 +120,12 @@ impl RaftStateMachine<Types> for Applier {
                         let message = format!("the entry {} does not hold envelopes", entry.log_id);
                         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
                     };
-                    self.machine.apply(&envelopes)
+
+                    let outcomes = self.machine.apply(&envelopes);
+                    if self.machine.has_replaced_state() {
+                        self.snapshots.gauges.replaced_before.store(entry.log_id.index() + 1, Ordering::Relaxed);
+                    }
+                    outcomes
                 }
             };
 
@@ -208,6 +220,12 @@ impl RaftSnapshotBuilder<Types> for Builder {
                     attempts += 1;
                     view = returned_view;
                     tokio::time::sleep(FULL_DISK_BACKOFF).await;
+
+                    // Raft ignores a snapshot that it has. Compaction requests another, of a state that may be smaller.
+                    let snapshots = self.snapshots.clone();
+                    if let Some((meta, snapshot)) = blocking(self.drive, move || snapshots.latest()).await? {
+                        return Ok(Snapshot { meta, snapshot });
+                    }
                 }
                 Err(error) => return Err(error),
             }

@@ -98,7 +98,11 @@ pub(super) enum Request<'b> {
 #[derive(Debug, Encode, Decode)]
 pub(super) enum Reply {
     #[n(0)]
-    Appended,
+    Appended {
+        /// Releases before 0.6.0 neither send nor read it.
+        #[n(0)]
+        is_disk_full: Option<bool>,
+    },
     /// Entries were appended only up to this position.
     #[n(1)]
     AppendedPart(#[n(0)] Option<Position>),
@@ -169,7 +173,7 @@ pub(super) fn append_request(
 impl From<AppendEntriesResponse<Types>> for Reply {
     fn from(response: AppendEntriesResponse<Types>) -> Self {
         match response {
-            AppendEntriesResponse::Success => Self::Appended,
+            AppendEntriesResponse::Success => Self::Appended { is_disk_full: None },
             AppendEntriesResponse::PartialSuccess(last) => Self::AppendedPart(last.as_ref().map(Into::into)),
             AppendEntriesResponse::Conflict => Self::Conflict,
             AppendEntriesResponse::HigherVote(vote) => Self::HigherVote((&vote).into()),
@@ -252,6 +256,22 @@ mod tests {
         let got = append_request(vote, previous, committed, entries, &frame).unwrap();
         assert_eq!((got.vote, got.prev_log_id, got.leader_commit), (sent.vote, sent.prev_log_id, sent.leader_commit));
         assert_eq!((got.entries, is_acknowledged), (sent.entries, Some(true)));
+    }
+
+    #[test]
+    fn released_servers_ignore_the_report_of_a_full_disk() {
+        #[derive(Encode, Decode)]
+        enum Released {
+            #[n(0)]
+            Appended,
+        }
+
+        let released = codec::encode(&Released::Appended);
+        assert!(matches!(codec::decode("reply", &released), Ok(Reply::Appended { is_disk_full: None })));
+
+        for is_disk_full in [None, Some(true)] {
+            codec::decode::<Released>("reply", &codec::encode(&Reply::Appended { is_disk_full })).unwrap();
+        }
     }
 
     #[test]

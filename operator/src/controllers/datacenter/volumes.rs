@@ -39,7 +39,12 @@ pub(super) fn blocks_writes(pass: &Pass<'_>) -> Option<String> {
     let is_leader_full = pass.observation.leader().is_none_or(|leader| {
         pass.observation.servers.iter().any(|server| server.name == leader && server.disk.is_some_and(is_full))
     });
-    usage(pass).filter(|condition| condition.reason == "VolumeFull" && is_leader_full).map(|it| it.message)
+
+    let servers = &pass.observation.servers;
+    let with_space = servers.iter().filter(|server| !server.disk.is_some_and(is_full)).count();
+    let is_blocked = is_leader_full || with_space <= servers.len() / 2;
+
+    usage(pass).filter(|condition| condition.reason == "VolumeFull" && is_blocked).map(|condition| condition.message)
 }
 
 /// `StorageReady`, if a volume is full or almost full.

@@ -195,6 +195,12 @@ impl Flusher {
                     completion(Ok(()));
                 }
                 self.remove_purged();
+
+                // A flusher that is never idle must find a full disk too, while the segment still has space for marks.
+                let is_half_used = self.current.as_ref().is_some_and(|current| current.offset > current.len / 2);
+                if is_half_used && !self.shared.full.load(Ordering::Relaxed) && self.rest(false) == Progress::Ended {
+                    return Progress::Ended;
+                }
                 Progress::Flushed
             }
             Err(error) if error.is_full_disk() => {
@@ -313,6 +319,7 @@ impl Flusher {
         }
 
         let mut state = self.shared.state.lock();
+        state.unused_bytes = current.len.saturating_sub(current.offset);
         for (index, serial, location) in locations {
             state.table.written(index, serial, location);
             if let Some(segment) = state.segments.get_mut(&location.segment) {
@@ -345,11 +352,7 @@ impl Flusher {
         let marks = self.written.records();
         let marks_bytes: usize = marks.iter().map(Record::size).sum();
         let needed = page_up(page_up(HEAD + (BATCH + marks_bytes) as u64) + bytes as u64);
-        let len = needed.max(self.shared.options.segment_bytes);
-        let file = match self.spare.take() {
-            Some(file) if len == self.shared.options.segment_bytes => file,
-            _ => segment::prepare(&*self.fs, &self.directory, len)?,
-        };
+        let (file, len) = self.next_file(needed)?;
         segment::publish(&*self.fs, &self.directory, &*file, number, self.sequence + 1)?;
         let mut offset = HEAD;
         if !marks.is_empty() {
@@ -373,6 +376,25 @@ impl Flusher {
         self.shared.state.lock().segments.insert(number, Segment { file: file.clone(), last_index: None });
         self.current = Some(Current { number, file, offset, len, unsynced: false, zeroed: 0 });
         Ok(())
+    }
+
+    /// Returns a preallocated file of at least `needed` bytes, and its length.
+    fn next_file(&mut self, needed: u64) -> Result<(Arc<dyn File>, u64), LogError> {
+        let segment_bytes = self.shared.options.segment_bytes;
+        let len = needed.max(segment_bytes);
+        if let Some(spare) = self.spare.take().filter(|_| len == segment_bytes) {
+            return Ok((spare, len));
+        }
+
+        let has_entries = self.held.iter().any(|change| matches!(change.record, Record::Entry { .. }));
+        match segment::prepare(&*self.fs, &self.directory, len) {
+            // No old segment is removed before its purge mark is written, so marks must not wait for that much space.
+            Err(error) if error.is_full_disk() && !has_entries => {
+                let len = needed.max(page_up(segment_bytes / PARTS));
+                Ok((segment::prepare(&*self.fs, &self.directory, len)?, len))
+            }
+            prepared => Ok((prepared?, len)),
+        }
     }
 
     /// Removes the oldest segments as long as all their entries are purged, durably.
@@ -401,7 +423,11 @@ impl Flusher {
         if removable.is_empty() {
             return;
         }
+
+        let free_bytes = self.fs.free_bytes(&self.directory);
         match self.fs.sync_dir(&self.directory) {
+            // The next segment needs the space, and closing the files frees it at once.
+            Ok(()) if free_bytes.is_some_and(|free| free < self.shared.options.segment_bytes) => {}
             // Only now, so that no crash leaves a shortened segment that still has its name.
             Ok(()) => disk_pacing::free(removable.into_iter().map(|(_, segment)| segment.file).collect()),
             Err(error) => {

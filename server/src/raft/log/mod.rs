@@ -42,12 +42,15 @@ pub(super) use flusher::{Flusher, Progress};
 use record::Record;
 use segment::Segment;
 pub(super) use store::LogStore;
+pub(super) use table::Extent;
 use table::{EntrySource, Table};
 
 /// Interval between retries while the disk is full.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
 /// How long a commit mark waits to share a batch while the log is busy.
 const MARK_DELAY: Duration = Duration::from_millis(5);
+/// More than the votes, marks and first entry of a term take.
+const TERM_BYTES: u64 = 32 << 10;
 
 /// The advice for a corrupt data directory.
 pub(super) const REMEDY: &str = "Where other servers hold the data, remove this one from the cluster, empty its data directory and \
@@ -172,6 +175,8 @@ struct State {
     segments: BTreeMap<u64, Segment>,
     queue: Vec<Change>,
     queued_bytes: usize,
+    /// The space that is left in the current segment.
+    unused_bytes: u64,
     /// Whether the flusher will run within [`MARK_DELAY`] without being woken.
     comes_back: bool,
     poisoned: Option<LogError>,
@@ -222,6 +227,7 @@ impl Log {
                 segments: recovered.segments,
                 queue: Vec::new(),
                 queued_bytes: 0,
+                unused_bytes: recovered.current.map_or(0, |(_, offset, len)| len.saturating_sub(offset)),
                 comes_back: false,
                 poisoned: None,
                 closed: false,
@@ -397,7 +403,35 @@ impl Log {
         self.shared.state.lock().table.first()
     }
 
-    /// Whether changes wait because the disk is full.
+    /// The size of the entries in `from..to` that are held.
+    pub(super) fn extent(&self, from: u64, to: u64) -> Extent {
+        self.shared.state.lock().table.extent(from, to)
+    }
+
+    /// The lowest index from which the rest of the log takes at most `disk_bytes`.
+    pub(super) fn start_of_newest(&self, disk_bytes: u64) -> u64 {
+        self.shared.state.lock().table.start_of_newest(disk_bytes)
+    }
+
+    /// The index before which all entries must be purged to free a segment. `None` if only the current one is left.
+    pub(super) fn end_of_oldest_segment(&self) -> Option<u64> {
+        let state = self.shared.state.lock();
+        let oldest = state.segments.values().next().filter(|_| state.segments.len() > 1)?;
+        Some(oldest.last_index? + 1)
+    }
+
+    /// What can still be written without another segment.
+    pub(super) fn unused_bytes(&self) -> u64 {
+        let state = self.shared.state.lock();
+        state.unused_bytes.saturating_sub(state.queued_bytes as u64)
+    }
+
+    /// Whether a vote and the first entry of a term can be written.
+    pub(super) fn has_space_for_a_term(&self) -> bool {
+        !self.is_full() || self.unused_bytes() >= TERM_BYTES
+    }
+
+    /// Whether the disk has no space for another segment.
     pub(super) fn is_full(&self) -> bool {
         self.shared.full.load(Ordering::Relaxed)
     }

@@ -8,6 +8,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::record::PAGE;
+
 /// The most entries that stay cached once written. Only a follower that lags needs older ones, and the page cache has them.
 const CACHED_MAX: usize = 128;
 
@@ -17,6 +19,20 @@ pub(super) struct Location {
     pub segment: u64,
     pub offset: u64,
     pub size: u32,
+}
+
+/// The size of consecutive entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::raft) struct Extent {
+    pub entries: u64,
+    pub bytes: u64,
+}
+
+impl Extent {
+    /// The space that they take if each has its own fsync, which pads it to a page.
+    pub(in crate::raft) fn disk_bytes(self) -> u64 {
+        self.bytes + self.entries * PAGE
+    }
 }
 
 /// A cached entry.
@@ -43,6 +59,8 @@ pub(super) struct Table {
     evicted: VecDeque<Location>,
     /// The entries that follow them.
     cached: VecDeque<Slot>,
+    /// For each entry and for the end of the log, the total size of the entries that were added before it.
+    offsets: VecDeque<u64>,
     purged: Option<u64>,
     next_serial: u64,
     cached_bytes: usize,
@@ -51,8 +69,16 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new(cache_limit: usize) -> Self {
-        let (evicted, cached) = (VecDeque::new(), VecDeque::new());
-        Self { first: 0, evicted, cached, purged: None, next_serial: 0, cached_bytes: 0, cache_limit }
+        Self {
+            first: 0,
+            evicted: VecDeque::new(),
+            cached: VecDeque::new(),
+            offsets: VecDeque::from([0]),
+            purged: None,
+            next_serial: 0,
+            cached_bytes: 0,
+            cache_limit,
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -95,6 +121,7 @@ impl Table {
         let serial = self.next_serial;
         self.next_serial += 1;
         self.cached_bytes += body.len();
+        self.offsets.push_back(self.offsets[self.offsets.len() - 1] + body.len() as u64);
         self.cached.push_back(Slot { serial, location, body });
         self.evict();
         serial
@@ -122,6 +149,7 @@ impl Table {
     pub(super) fn truncate(&mut self, from: u64) {
         let (evicted, cached) = self.before(from);
         self.evicted.truncate(evicted);
+        self.offsets.truncate(evicted + cached + 1);
         self.cached_bytes -= self.cached.drain(cached..).map(|slot| slot.body.len()).sum::<usize>();
     }
 
@@ -130,9 +158,33 @@ impl Table {
         let (evicted, cached) = self.before(through.saturating_add(1));
         self.evicted.drain(..evicted);
         self.evicted.shrink_to(2 * self.evicted.len());
+        self.offsets.drain(..evicted + cached);
+        self.offsets.shrink_to(2 * self.offsets.len());
         self.cached_bytes -= self.cached.drain(..cached).map(|slot| slot.body.len()).sum::<usize>();
         self.first += (evicted + cached) as u64;
         self.purged = self.purged.max(Some(through));
+    }
+
+    /// The size of the entries in `from..to` that are held.
+    pub(super) fn extent(&self, from: u64, to: u64) -> Extent {
+        let from = from.clamp(self.first, self.end());
+        let to = to.clamp(from, self.end());
+        let offset = |index: u64| self.offsets[(index - self.first) as usize];
+        Extent { entries: to - from, bytes: offset(to) - offset(from) }
+    }
+
+    /// The lowest index from which the rest of the log takes at most `disk_bytes`.
+    pub(super) fn start_of_newest(&self, disk_bytes: u64) -> u64 {
+        let mut candidates = self.first..self.end();
+        while !candidates.is_empty() {
+            let middle = candidates.start.midpoint(candidates.end);
+            if self.extent(middle, u64::MAX).disk_bytes() <= disk_bytes {
+                candidates.end = middle;
+            } else {
+                candidates.start = middle + 1;
+            }
+        }
+        candidates.start
     }
 
     /// How many evicted and how many cached entries precede `index`.
@@ -243,5 +295,27 @@ mod tests {
         assert_eq!(table.read(2, 9, 1).len(), 1);
         assert_eq!(table.read(2, 9, 30).len(), 3);
         assert_eq!(table.read(0, 99, usize::MAX).len(), 8);
+    }
+
+    #[test]
+    fn sizes_follow_truncation_and_purge() {
+        let mut table = Table::new(0);
+        for index in 1..=5 {
+            table.push(index, vec![0; 100 * index as usize].into(), None);
+        }
+        table.purge(1);
+        table.truncate(5);
+        table.push(5, vec![0; 7].into(), None);
+
+        assert_eq!(table.extent(0, u64::MAX), Extent { entries: 4, bytes: 907 });
+        assert_eq!(table.extent(3, 5), Extent { entries: 2, bytes: 700 });
+        assert_eq!(
+            [0, 2 * PAGE + 406, 2 * PAGE + 407, u64::MAX].map(|bytes| table.start_of_newest(bytes)),
+            [6, 5, 4, 2]
+        );
+
+        table.purge(9);
+        table.push(10, vec![0; 3].into(), None);
+        assert_eq!(table.extent(0, u64::MAX), Extent { entries: 1, bytes: 3 });
     }
 }

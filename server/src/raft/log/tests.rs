@@ -470,6 +470,28 @@ fn fsync_failing_with_full_disk_poisons_the_log() {
 }
 
 #[test]
+fn purge_frees_a_disk_whose_last_segment_has_no_page_left() {
+    let fs = disk();
+    let (log, mut flusher) = open(&fs).unwrap();
+    let mut next = 1;
+    while log.end_of_oldest_segment().is_none() || log.unused_bytes() > 0 {
+        fs.set_capacity(Some(2 * log.shared.options.segment_bytes + 4 * record::PAGE));
+        log.append(vec![(next, Bytes::from_static(b"entry"))], nothing()).unwrap();
+        assert_eq!(flusher.step(), Progress::Flushed);
+        next += 1;
+    }
+    assert_eq!(flusher.step(), Progress::Full);
+
+    log.purge(next - 2, Bytes::from_static(b"position"), nothing()).unwrap();
+    assert_eq!([flusher.step(), flusher.step()], [Progress::Flushed, Progress::Idle]);
+    assert!(!log.is_full());
+
+    fs.crash(Crash::DropUnsynced);
+    let (log, _) = open(&fs).unwrap();
+    assert_eq!((log.first_index(), log.last_index()), (Some(next - 1), Some(next - 1)));
+}
+
+#[test]
 fn full_disk_queues_changes_until_space_is_free() {
     let fs = disk();
     let (log, mut flusher) = open(&fs).unwrap();

@@ -5,6 +5,7 @@
 //! - Raft never receives a conflict for an acknowledged entry. A follower that lost one counts as unreachable.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::unfold;
@@ -149,6 +150,11 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
     }
 
     async fn send(&mut self, request: &AppendEntriesRequest<Types>, is_acknowledged: bool) -> Result<(), RpcError> {
+        let replicated_from = self.client.links.replicated_from.load(Ordering::Relaxed);
+        if request.entries.first().is_some_and(|entry| entry.log_id.index() < replicated_from) {
+            return Err(broken("the follower lags too far, and gets a snapshot instead"));
+        }
+
         let message = self.client.links.append(request, is_acknowledged);
         if self.inflight.is_empty() {
             self.client.connection().await?.send(&message).await
@@ -163,8 +169,12 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
     fn take(&mut self, sent: Sent, reply: Result<Reply, RpcError>) -> Result<StreamAppendResult<Types>, RpcError> {
         let Sent { vote, is_acknowledged, previous, last, .. } = sent;
         self.client.tried(reply.is_ok());
+        if let Ok(Reply::Appended { is_disk_full }) = &reply {
+            self.client.links.followers.set_disk_full(self.client.target, *is_disk_full == Some(true));
+        }
+
         let response = reply.and_then(|reply| match reply {
-            Reply::Appended => Ok(AppendEntriesResponse::Success),
+            Reply::Appended { .. } => Ok(AppendEntriesResponse::Success),
             Reply::AppendedPart(last) => Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into))),
             // A follower of release 0.1.0 does not notice this itself.
             Reply::Conflict if is_acknowledged => Err(unreachable(

@@ -25,6 +25,7 @@ struct Follower {
     acknowledged: Option<LogId>,
     responded: Option<Instant>,
     is_failing: bool,
+    is_disk_full: bool,
 }
 
 impl Followers {
@@ -51,6 +52,15 @@ impl Followers {
         if std::mem::take(&mut follower.is_failing) {
             tracing::info!(server = %id, address, "Raft peer is responding again");
         }
+    }
+
+    pub(super) fn set_disk_full(&self, id: ServerId, is_disk_full: bool) {
+        self.0.lock().followers.entry(id).or_default().is_disk_full = is_disk_full;
+    }
+
+    /// Whether the last response of `id` reported a full disk.
+    pub(in crate::raft) fn is_disk_full(&self, id: ServerId) -> bool {
+        self.0.lock().followers.get(&id).is_some_and(|follower| follower.is_disk_full)
     }
 
     /// Logs the first failure of a series.

@@ -355,6 +355,28 @@ async fn a_full_disk_refuses_writes_until_there_is_room() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn snapshot_that_does_not_fit_never_stops_raft() {
+    let node = Node::start(&Network::default(), 1, MemoryFs::new(), with_compaction(16, 0)).await;
+    node.consensus.initialize(members([&node])).await.unwrap();
+    node.leader_not(None).await;
+    let snapshot_after_writes = async |seconds| {
+        for _ in 0..16 {
+            node.propose("write").await.unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        node.consensus.status().snapshot
+    };
+    let first = snapshot_after_writes(1).await;
+
+    node.fs.set_capacity(Some(0));
+    assert_eq!(snapshot_after_writes(3700).await, first);
+    assert_eq!(*node.consensus.fatal().borrow(), None);
+
+    node.fs.set_capacity(None);
+    assert!(snapshot_after_writes(10).await > first);
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_with_full_disk_steps_down_and_recovers() {
     let (_network, nodes) = three(settings()).await;
     nodes[0].propose("first").await.unwrap();

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::harness::{Machine, Network, Node, WAIT_TIMEOUT, leader_of, members, settings, three, with_compaction};
 use crate::raft::log::Log;
-use crate::raft::{Consensus, DataDirectory, Dependencies, LOG_LOOK, RoleCounters, Settings};
+use crate::raft::{Consensus, DataDirectory, Dependencies, RoleCounters, Settings, compaction};
 
 /// Longer than any call may take: the deadline of consensus, twice.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
@@ -181,7 +181,7 @@ async fn openraft_1828_1808_a_log_that_is_purged_to_its_end_is_followed_by_a_sna
         number += 1;
         let text = format!("<write {number}>");
         nodes[0].propose(&text).await.unwrap();
-        sleep(LOG_LOOK + Duration::from_millis(5)).await;
+        sleep(compaction::TICK + Duration::from_millis(5)).await;
         let status = nodes[0].consensus.status();
         if status.snapshot == status.last_log {
             // Entries are purged in batches, not after every snapshot.
