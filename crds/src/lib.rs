@@ -9,7 +9,11 @@ pub mod backups;
 mod compat;
 pub mod gateways;
 pub mod policy;
+#[doc(hidden)]
+pub mod pruning;
 pub mod v1alpha1;
+
+use std::collections::BTreeMap;
 
 use kube::CustomResourceExt;
 
@@ -46,7 +50,13 @@ pub fn files() -> Vec<(String, String)> {
 }
 
 fn render(definition: &serde_json::Value) -> String {
-    let text = serde_saphyr::to_string(definition).expect("JSON serializes to YAML");
+    // Deleting a CRD deletes all its resources: the datacenters, and the intentions that deny.
+    let mut definition = definition.clone();
+    for (key, value) in pruning::protection(&BTreeMap::new()) {
+        definition["metadata"]["annotations"][key] = value.into();
+    }
+
+    let text = serde_saphyr::to_string(&definition).expect("JSON serializes to YAML");
     format!(
         "# Generated from the types of crate lictor-crds by `cargo run -p lictor-crds --example write`. Do not edit.\n\
          ---\n{text}"
@@ -75,7 +85,9 @@ mod tests {
     #[test]
     fn yaml_round_trips() {
         let read: serde_json::Value = serde_saphyr::from_str(&yaml()).expect("the generated YAML parses");
-        assert_eq!(read, serde_json::to_value(ConsulDatacenter::crd()).expect("serializes"));
+        let mut definition = ConsulDatacenter::crd();
+        definition.metadata.annotations = Some(crate::pruning::protection(&BTreeMap::new()));
+        assert_eq!(read, serde_json::to_value(definition).expect("serializes"));
     }
 
     #[test]

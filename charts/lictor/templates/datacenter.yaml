@@ -6,7 +6,10 @@ metadata:
   namespace: {{ $.Release.Namespace }}
   labels: {{- include "lictor.labels" $ | nindent 4 }}
   annotations:
-    # An uninstall must not stop the servers.
+    # Neither an uninstall nor values that lose this name may stop the servers.
     helm.sh/resource-policy: keep
+    argocd.argoproj.io/compare-options: IgnoreExtraneous
+    argocd.argoproj.io/sync-options: Delete=false,Prune=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
 spec: {{- default (dict) $.Values.datacenter.spec | toYaml | nindent 2 }}
 {{- end }}

@@ -50,7 +50,9 @@ pub(super) fn run(flags: RecoverFlags) -> Result<Output, Failure> {
         text.clear();
     }
     chosen.become_the_only_voter(&user(), &SystemClock, &SystemRng).map_err(|error| Failure::of(&error))?;
-    text.push_str("\nRecovered. Start this server now; empty the data directories of the others, then start them.\n");
+    text.push_str(
+        "\nRecovered. Start this server now; move the data directories of the others aside, then start them.\n",
+    );
     Ok(Output { bytes: text.into_bytes(), ..Output::default() })
 }
 
@@ -147,7 +149,7 @@ fn plan(holding: &Holding, reachable: &[String]) -> String {
     for address in reachable {
         let _infallible = writeln!(
             text,
-            "Warning: {address} is still running: stop it and empty its data directory before you continue."
+            "Warning: {address} is still running: stop it and move its data directory aside before you continue."
         );
     }
     text

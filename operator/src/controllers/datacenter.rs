@@ -26,6 +26,7 @@ mod node_agents;
 mod observation;
 mod pass;
 mod plain_text;
+mod protection;
 mod reconcile_cache;
 mod recovery;
 mod restore;
@@ -206,7 +207,12 @@ async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) 
 
 /// Observes, validates, takes the steps, and writes the status.
 async fn run_pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action, Error> {
-    let pass = observe(datacenter, context).await?;
+    let mut pass = observe(datacenter, context).await?;
+    // Before the validation, because a datacenter that is stalled needs its keys too.
+    if !datacenter.spec.paused {
+        protection::protect(&mut pass).await;
+    }
+
     let validation_error = validate_and_warn(&pass).await.err();
     let mut outcome = Outcome::new(&pass, validation_error);
 

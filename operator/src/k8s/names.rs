@@ -34,6 +34,10 @@ pub const DNS_DOMAIN: &str = "consul";
 pub(crate) const MANAGED_SELECTOR: &str = "app.kubernetes.io/managed-by=lictor-operator";
 /// The label that tells which tool manages an object.
 pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+/// Argo CD takes an object that has this label and no owner for a part of the Application of that name.
+pub(crate) const INSTANCE_LABEL: &str = "app.kubernetes.io/instance";
+/// Has the datacenter's name in its place, on an object that may lack an owner.
+pub(crate) const DATACENTER_LABEL: &str = "lictor.dev/datacenter";
 /// Label of pods that have a sidecar.
 pub const INJECTED_LABEL: &str = "lictor.dev/injected";
 /// Annotation with the renewal time of the certificate in a Secret.
@@ -226,7 +230,7 @@ impl Names {
     pub(crate) fn selector(&self) -> BTreeMap<String, String> {
         BTreeMap::from([
             ("app.kubernetes.io/name".to_owned(), "lictor".to_owned()),
-            ("app.kubernetes.io/instance".to_owned(), self.name.clone()),
+            (INSTANCE_LABEL.to_owned(), self.name.clone()),
             ("app.kubernetes.io/component".to_owned(), "server".to_owned()),
         ])
     }
@@ -255,18 +259,22 @@ impl Names {
 
 /// Metadata of an object that is garbage-collected with its datacenter.
 pub(crate) fn owned_metadata(datacenter: &ConsulDatacenter, name: String) -> ObjectMeta {
-    ObjectMeta { owner_references: Some(vec![owner(datacenter)]), ..retained_metadata(datacenter, name) }
-}
-
-/// Metadata of an object that outlives its datacenter.
-pub(crate) fn retained_metadata(datacenter: &ConsulDatacenter, name: String) -> ObjectMeta {
     let names = Names::new(datacenter);
     ObjectMeta {
         name: Some(name),
         labels: Some(names.labels()),
         namespace: Some(names.namespace),
+        owner_references: Some(vec![owner(datacenter)]),
         ..ObjectMeta::default()
     }
+}
+
+/// Labels of an object that may lack an owner.
+pub(crate) fn retained_labels(names: &Names) -> BTreeMap<String, String> {
+    let mut labels = names.labels();
+    labels.remove(INSTANCE_LABEL);
+    labels.insert(DATACENTER_LABEL.to_owned(), names.name.clone());
+    labels
 }
 
 fn owner(datacenter: &ConsulDatacenter) -> OwnerReference {

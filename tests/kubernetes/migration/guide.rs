@@ -107,7 +107,7 @@ fn shell(harness: &Harness, commands: &str) -> Outcome<String> {
 }
 
 fn install_stand_in(harness: &Harness) -> Outcome {
-    let labels = json!({"chart": "consul-helm", "component": "connect-injector"});
+    let labels = json!({"chart": "consul-helm", "release": "consul", "component": "connect-injector"});
     let workload = Workload {
         namespace: "consul",
         service_account: "default",

@@ -12,6 +12,10 @@ use crate::{install, process};
 
 const CHART: &str = "charts/lictor";
 const NAMESPACE: &str = "lictor-system";
+/// The namespace may hold a datacenter, whose keys and volumes would be deleted with it.
+const NOT_PRUNED: &str = "  annotations:
+    argocd.argoproj.io/sync-options: Delete=false,Prune=false
+    kustomize.toolkit.fluxcd.io/prune: disabled";
 /// The Kubernetes version to render for. Helm's default depends on the Helm release.
 const KUBE_VERSION: &str = "1.33.0";
 
@@ -24,7 +28,7 @@ pub(super) fn archive(workspace: &Workspace) -> Result<Vec<u8>> {
 
 /// Returns one YAML stream with the namespace, the CRDs and the rendered chart, in that order.
 pub(super) fn install_manifest(workspace: &Workspace, image: &Reference) -> Result<String> {
-    let mut documents = vec![format!("apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {NAMESPACE}")];
+    let mut documents = vec![format!("apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {NAMESPACE}\n{NOT_PRUNED}")];
     for path in list(&workspace.root.join("crds"))? {
         if path.extension().is_some_and(|extension| extension == "yaml") {
             documents.push(String::from_utf8(read(&path)?)?);

@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::{Secret, Service, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::ApiResource;
 use kube::{Resource, ResourceExt};
+use lictor_crds::pruning;
 use lictor_crds::v1alpha1::{ConsulDatacenter, DeletionPolicy};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -27,7 +28,7 @@ use super::fetch::{Observed, ObservedSecret, SecretData};
 use super::keys::{self, Keys};
 use super::state::{RECORD, Record};
 use super::validate::ValidationError;
-use crate::k8s::names::{Names, owned_metadata, retained_metadata};
+use crate::k8s::names::{Names, owned_metadata, retained_labels};
 use crate::settings::OperatorSettings;
 
 /// The annotation that keeps a pod from the injector. A sidecar would wait for the servers that it holds up.
@@ -212,10 +213,16 @@ fn retained_secret(
     data: &Option<SecretData>,
     stored: &Option<ObservedSecret>,
 ) -> RetainedSecret {
-    let metadata = match datacenter.spec.deletion_policy {
-        DeletionPolicy::Retain => retained_metadata(datacenter, name),
-        DeletionPolicy::Delete => owned_metadata(datacenter, name),
-    };
+    let mut metadata = owned_metadata(datacenter, name);
+    if datacenter.spec.deletion_policy == DeletionPolicy::Retain {
+        metadata.owner_references = None;
+    }
+
+    // Under either policy, because a restore or `--cascade=orphan` removes the owner.
+    let annotations = stored.as_ref().map(|stored| stored.annotations.clone()).unwrap_or_default();
+    metadata.annotations = Some(pruning::protection(&annotations));
+    metadata.labels = Some(retained_labels(&Names::new(datacenter)));
+
     RetainedSecret { metadata, data: data.as_ref().map(bytes), stored: stored.clone() }
 }
 

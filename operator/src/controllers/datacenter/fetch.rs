@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use lictor_crds::v1alpha1::ConsulDatacenter;
@@ -54,6 +55,7 @@ pub(super) type SecretData = BTreeMap<String, Vec<u8>>;
 pub(super) struct ObservedSecret {
     pub data: SecretData,
     pub annotations: BTreeMap<String, String>,
+    pub owners: Vec<OwnerReference>,
     pub resource_version: Option<String>,
 }
 
@@ -121,6 +123,7 @@ async fn secret(secrets: &Api<Secret>, name: Option<String>) -> Result<Option<Ob
 
     Ok(secret.map(|secret| ObservedSecret {
         annotations: secret.annotations().clone(),
+        owners: secret.owner_references().to_vec(),
         resource_version: secret.resource_version(),
         data: secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect(),
     }))

@@ -78,7 +78,7 @@ async fn install(pass: &Pass<'_>, agents: &NodeAgents, ca_pem: &str) -> Result<V
     if !set.iter().map(|it| &it.metadata).chain(secret.iter().map(|it| &it.metadata)).all(|it| pass.owns(it)) {
         return Err(Problem(
             "NameTaken",
-            format!("the DaemonSet or Secret {name} belongs to something else: delete it"),
+            format!("the DaemonSet or Secret {name} belongs to something else: move it to another name"),
         ));
     }
     sync_secret(pass, secret.as_ref(), ca_pem).await?;

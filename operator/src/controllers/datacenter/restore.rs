@@ -93,7 +93,10 @@ async fn verify(pass: &Pass<'_>, spec: &RestoreFrom) -> Result<Progress, ApiErro
         Err(problem) => return Ok(Progress::Failed(problem)),
     };
     if stored.is_some_and(|stored| seal_key_id(&own, stored).ok() != id) {
-        let message = format!("Secret {own} has another key than Secret {name} and is never overwritten: delete it");
+        let message = format!(
+            "Secret {own} has another key than Secret {name} and is never overwritten. Backups that it has sealed \
+             cannot be read without it: restore under another name, or save a copy of it and then delete it"
+        );
         return Ok(Progress::Failed(Problem::new(Reason::SealKeyMismatch, message)));
     }
     let progress = run(pass, spec, id, Action::Verify).await?;

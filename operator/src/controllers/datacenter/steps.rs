@@ -77,7 +77,8 @@ async fn apply_objects(
     outcome.stateful_set = Some(applied.stateful_set);
     outcome.status.dns_address = applied.dns_address;
     if let Some(alias) = applied.taken_alias {
-        let message = format!("Service {alias} exists: delete it, or remove the alias");
+        let message =
+            format!("Service {alias} exists: remove the alias, or delete the Service once no client needs its address");
         outcome.blocker = Some(Blocker { reason: "AliasTaken", message });
     }
 

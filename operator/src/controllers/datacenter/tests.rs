@@ -10,6 +10,7 @@ mod injection;
 mod members;
 mod monitoring;
 mod platforms;
+mod pruning;
 mod raft;
 mod recovery;
 mod restore;

@@ -302,7 +302,9 @@ impl<'a> Side<'a> {
         let is_own = self.annotation(owned_secret::OWNER) == Some(&self.resource.id())
             && self.annotation(TOKEN_DIGEST).is_some();
         if self.secret.is_some() && !is_own {
-            let message = format!("Secret {name} belongs to someone else: delete it, or change spec.peer.secret.name");
+            let message = format!(
+                "Secret {name} belongs to someone else: change spec.peer.secret.name, or delete the Secret if nothing needs it"
+            );
             return Err(Problem::new(Reason::Conflict, message));
         }
 

@@ -24,7 +24,7 @@ use crate::controllers::datacenter::keys::KeysError;
 use crate::controllers::datacenter::server_ca::{Ca, CaState, normalized};
 use crate::controllers::datacenter::{Pass, apply};
 use crate::k8s::error::{ApiError, chain};
-use crate::k8s::names::{DNS_DOMAIN, FIELD_MANAGER, WAN_PORT};
+use crate::k8s::names::{DNS_DOMAIN, FIELD_MANAGER, WAN_PORT, retained_labels};
 use crate::servers::{ServerError, Servers};
 
 /// The annotation of a secondary's Secret that names the primary's resource.
@@ -239,13 +239,21 @@ async fn write_secret(pass: &Pass<'_>, namespace: &str, credentials: &Credential
     if namespace != pass.names.namespace {
         // An owner must be in the same namespace.
         (secret.metadata.namespace, secret.metadata.owner_references) = (Some(namespace.to_owned()), None);
+        secret.metadata.labels = Some(retained_labels(&pass.names));
     }
+
+    let is_current = |stored: &Secret| {
+        stored.data == secret.data
+            && stored.owner_references() == secret.owner_references()
+            && secret.labels().keys().all(|key| stored.labels().contains_key(key))
+    };
     let secrets = Api::<Secret>::namespaced(pass.context.client.clone(), namespace);
     match secrets.get_opt(&name).await.map_err(failed)? {
-        Some(stored) if !is_ours(pass, &stored) => {
-            Err(("SecretFailed", format!("Secret {namespace}/{name} exists and is not this datacenter's: delete it")))
-        }
-        Some(stored) if stored.data == secret.data && stored.owner_references() == secret.owner_references() => Ok(()),
+        Some(stored) if !is_ours(pass, &stored) => Err((
+            "SecretFailed",
+            format!("Secret {namespace}/{name} exists and is not this datacenter's: move it to another name"),
+        )),
+        Some(stored) if is_current(&stored) => Ok(()),
         _ => {
             let params = PatchParams::apply(FIELD_MANAGER).force();
             secrets.patch(&name, &params, &Patch::Apply(json!(secret))).await.map(drop).map_err(failed)

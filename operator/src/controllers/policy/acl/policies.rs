@@ -68,7 +68,10 @@ async fn write(
     let mut path = "/v1/acl/policy".to_owned();
     if let Some(stored) = stored {
         if stored.owner(resource.kind, pass.datacenter).is_none() && !resource.status.was_stored_in(pass.datacenter) {
-            let message = format!("the ACL policy {:?} was not created by a resource: delete it first", stored.name);
+            let message = format!(
+                "the ACL policy {:?} was not created by a resource: choose another name, because deleting it takes it from its tokens",
+                stored.name
+            );
             return Ok(Err(Problem::new(Reason::ExternallyManagedConfigError, message)));
         }
         path = format!("{path}/{}", stored.id);

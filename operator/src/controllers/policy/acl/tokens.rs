@@ -84,8 +84,10 @@ async fn write(
     let secrets = Api::<Secret>::namespaced(pass.reporter.client.clone(), namespace);
     let secret = secrets.get_opt(name).await?;
     if secret.as_ref().is_some_and(|secret| secret.annotations().get(OWNER) != Some(&resource.id())) {
-        let message =
-            format!("Secret {} belongs to someone else: delete it, or change spec.secretName", resource.target);
+        let message = format!(
+            "Secret {} belongs to someone else: change spec.secretName, or delete the Secret if nothing needs it",
+            resource.target
+        );
         return Ok(Err(Problem::new(Reason::Conflict, message)));
     }
     let path = format!("/v1/acl/token/{}", resource.uid);
