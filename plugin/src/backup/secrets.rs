@@ -3,12 +3,13 @@
 //! Invariants
 //! - The content goes only to a regular file of mode 0600.
 //! - An earlier file is replaced atomically, and only by a complete one.
+//! - An earlier file with another seal key is retained: it may be the only key to the backups of a lost datacenter.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ApiResource, DynamicObject, ObjectMeta};
@@ -20,6 +21,9 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 use crate::datacenter::Datacenter;
 use crate::{Error, Result};
+
+/// The most earlier files that are retained beside one path.
+const RETAINED_MAX: u32 = 1000;
 
 /// Saves the Secrets of `datacenter` and of its `stores`, and its manifest. Returns the names of the Secrets.
 pub(super) async fn save(
@@ -52,8 +56,42 @@ pub(super) async fn save(
     // Last, or the operator would generate new keys before the Secrets exist.
     items.push(manifest(cluster, datacenter).await?);
     let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
-    write_private(file, &format!("{list:#}\n")).map_err(Error::during(format!("write {}", file.display())))?;
+
+    let retained =
+        retain_other_key(file, &list).map_err(Error::during(format!("copy the earlier {}", file.display())))?;
+    if let Some(copy) = retained {
+        (cluster.note)(&format!(
+            "The earlier file may have another seal key, which its backups need. It is now {}.",
+            copy.display()
+        ));
+    }
+
+    write_private(file, format!("{list:#}\n").as_bytes())
+        .map_err(Error::during(format!("write {}", file.display())))?;
     Ok(names)
+}
+
+/// Copies `file` to the first free name of `FILE.1`, `FILE.2` and so on, unless it has the seal key of `list`.
+fn retain_other_key(file: &Path, list: &Value) -> io::Result<Option<PathBuf>> {
+    let earlier = match fs::read(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        content => content?,
+    };
+    // One that cannot be parsed may have been encrypted in place.
+    let has_same_key = serde_json::from_slice(&earlier).is_ok_and(|earlier| seal_key(&earlier) == seal_key(list));
+    if earlier.is_empty() || has_same_key {
+        return Ok(None);
+    }
+
+    let mut names = (1..=RETAINED_MAX).map(|number| file.with_added_extension(number.to_string()));
+    let copy =
+        names.find(|name| !name.exists()).ok_or_else(|| io::Error::other("no name is free: move its copies away"))?;
+    write_private(&copy, &earlier)?;
+    Ok(Some(copy))
+}
+
+fn seal_key(list: &Value) -> Option<&Value> {
+    list["items"].as_array()?.iter().find_map(|item| item["data"].get("seal.key"))
 }
 
 /// Each Secret that a restore uses, and whether the datacenter must have it.
@@ -98,11 +136,11 @@ fn portable(metadata: &ObjectMeta) -> ObjectMeta {
 }
 
 /// Writes a new file and renames it, so the mode of an earlier one does not carry over.
-fn write_private(file: &Path, content: &str) -> io::Result<()> {
+fn write_private(file: &Path, content: &[u8]) -> io::Result<()> {
     let mut partial = file.as_os_str().to_owned();
     partial.push(format!(".{}.partial", std::process::id()));
     let mut open = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
-    let written = open.write_all(content.as_bytes()).and_then(|()| open.sync_all());
+    let written = open.write_all(content).and_then(|()| open.sync_all());
     written.and_then(|()| fs::rename(&partial, file)).inspect_err(|_| {
         // The first error is the one to report.
         let _ = fs::remove_file(&partial);
@@ -123,6 +161,27 @@ mod tests {
             json!({"name": name, "namespace": "consul", "annotations": annotations, "ownerReferences": [owner]});
         let secret = json!({"metadata": metadata, "data": {"key": "dA=="}});
         api.hold(&format!("/api/v1/namespaces/consul/secrets/{name}"), secret);
+    }
+
+    #[tokio::test]
+    async fn key_of_a_new_datacenter_overwrites_no_earlier_key() {
+        let api = FakeApi::default();
+        let directory = tempfile::tempdir().unwrap();
+        testing::hold_datacenter(&api, json!({}));
+        hold_secret(&api, "dc1-bootstrap-token");
+        hold_secret(&api, "dc1-server-ca");
+        let cluster = testing::cluster(&api);
+        let datacenter = cluster.datacenter().await.unwrap();
+
+        for key in ["YQ==", "YQ==", "Yg==", "Yw=="] {
+            let secret = json!({"metadata": {"name": "dc1-seal-key"}, "data": {"seal.key": key}});
+            api.hold("/api/v1/namespaces/consul/secrets/dc1-seal-key", secret);
+            save(&cluster, &datacenter, &[], &directory.path().join("s.json")).await.unwrap();
+        }
+
+        for (name, key) in [("s.json.1", "YQ=="), ("s.json.2", "Yg=="), ("s.json", "Yw==")] {
+            assert_has(&fs::read_to_string(directory.path().join(name)).unwrap(), key);
+        }
     }
 
     #[tokio::test]
