@@ -1,7 +1,8 @@
-//! Checks the free disk space before a run builds, because a full disk fails it half an hour later with a linker error.
+//! Frees and checks disk space before a run builds, because a full disk fails it half an hour later with a linker error.
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -11,6 +12,22 @@ use crate::workspace::Workspace;
 /// What `cargo xtask test` leaves in an empty cache, and so the least that `--full` needs. The README states it too.
 const COMPLETE_RUN_GB: u64 = 20;
 const GB: u64 = 1_000_000_000;
+/// How long a crate's incremental state stays after its last compilation.
+const INCREMENTAL_AGE_MAX: Duration = Duration::from_secs(2 * 24 * 60 * 60);
+
+/// Removes old incremental state, which cargo never does. Each version, profile and set of features has its own.
+pub(crate) fn prune_incremental(target_directory: &Path) {
+    let entries = |directory: &Path| std::fs::read_dir(directory).into_iter().flatten().flatten();
+
+    for state in entries(target_directory).flat_map(|profile| entries(&profile.path().join("incremental"))) {
+        let modified = state.metadata().and_then(|metadata| metadata.modified());
+        let is_old = modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > INCREMENTAL_AGE_MAX));
+
+        if is_old && let Err(error) = std::fs::remove_dir_all(state.path()) {
+            println!("    failed to remove {}: {error}", state.path().display());
+        }
+    }
+}
 
 /// Fails unless the file system of the build has room for what the complete run still adds.
 pub(crate) fn check_space(workspace: &Workspace) -> Result<()> {
@@ -59,6 +76,22 @@ fn total_bytes(usage: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_old_incremental_state_is_pruned() {
+        let target = tempfile::tempdir().unwrap();
+        let [old, recent, other] = ["debug/incremental/old", "debug/incremental/recent", "debug/build/old"]
+            .map(|path| target.path().join(path));
+        for (path, age) in [(&old, 2), (&recent, 0), (&other, 2)] {
+            std::fs::create_dir_all(path).unwrap();
+            let modified = path.metadata().unwrap().modified().unwrap() - INCREMENTAL_AGE_MAX * age;
+            std::fs::File::open(path).unwrap().set_modified(modified).unwrap();
+        }
+
+        prune_incremental(target.path());
+
+        assert_eq!([old, recent, other].map(|path| path.exists()), [false, true, true]);
+    }
 
     #[test]
     fn warm_cache_counts_towards_the_space() {

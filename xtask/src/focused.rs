@@ -35,7 +35,7 @@ pub(crate) struct UnitOptions {
 
 /// Returns whether the selected tests passed. Selecting none is an error.
 pub(crate) fn run(workspace: &Workspace, options: &UnitOptions) -> Result<bool> {
-    install::c_toolchain()?;
+    install::unit_test_tools()?;
     let metadata = targets::metadata(workspace)?;
     let package = find(&metadata, &options.name)?;
     let mut cargo = workspace.cargo_for_tests("test");

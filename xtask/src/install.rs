@@ -44,6 +44,15 @@ pub(crate) fn c_toolchain() -> Result<()> {
     debian(&["cc", "make"], &["gcc", "libc6-dev", "make"])
 }
 
+/// Installs what the unit tests run. Only root can change firewall rules, so other users skip those tests.
+pub(crate) fn unit_test_tools() -> Result<()> {
+    c_toolchain()?;
+    if process::is_root() {
+        debian(&["iptables", "nft", "ip"], &["iptables", "nftables", "iproute2"])?;
+    }
+    Ok(())
+}
+
 /// Installs Node.js. Upstream builds include npm and conflict with Debian's, so both are checked together.
 pub(crate) fn node() -> Result<()> {
     debian(&["node", "npm"], &["nodejs", "npm"])

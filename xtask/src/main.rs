@@ -130,6 +130,7 @@ fn test(names: &[String], mut options: TestOptions) -> Result<bool> {
     }
 
     let workspace = Workspace::locate()?;
+    disk::prune_incremental(&workspace.target_directory());
     if is_complete {
         disk::check_space(&workspace)?;
     }

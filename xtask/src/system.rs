@@ -107,18 +107,28 @@ pub(crate) fn traffic(context: &Context) -> Result<Outcome> {
     let requirements = workspace.root.join("tests/traffic/servers/requirements.txt");
     install::python_packages(&requirements, &workspace.cache.join("traffic/python"))?;
 
-    let command = |filter: &[&str]| -> Result<Command> {
+    let tests = libtest::list(&mut system_test(context, "traffic")?)?;
+    // The soak needs most of a core, and the failover test starts several clusters.
+    let (alone, concurrent): (Vec<_>, Vec<_>) =
+        tests.into_iter().partition(|name| name.starts_with("soak::") || name.starts_with("failover::"));
+
+    // This level is in the waiting lane, so no other test runs now.
+    let _timed = lanes::timed();
+    let mut tally = Tally::default();
+    for (names, threads) in [(concurrent, test_threads(context)), (alone, 1)] {
+        // Without a filter, libtest would run every test.
+        if names.is_empty() {
+            continue;
+        }
+
         let mut command = system_test(context, "traffic")?;
         if context.options.full {
             command.env("LICTOR_BINARY", &release(context)?.binary).arg("--include-ignored");
         }
-        command.args(filter);
-        Ok(command)
-    };
+        tally.add(libtest::run(command.arg("--exact").args(names), threads)?);
+    }
 
-    // The soak takes a fixed time, so the other tests run beside it. It would starve the clusters of the failover test.
-    let mut tally = libtest::run(&mut command(&["--skip", "failover::"])?, test_threads(context))?;
-    tally.add(libtest::run(&mut command(&["failover::"])?, 1)?);
+    ensure!(!tally.is_empty(), "found no test");
     Ok(Outcome::Tested(tally))
 }
 

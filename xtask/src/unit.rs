@@ -29,13 +29,14 @@ pub(crate) fn build(context: &Context) -> Result<Outcome> {
 
 fn rustdoc(context: &Context) -> Command {
     let flags = format!("{} -D warnings", std::env::var("RUSTDOCFLAGS").unwrap_or_default());
-    let mut command = context.in_background(context.workspace.cargo_workspace("doc"));
-    // `--examples` activates the dev-dependencies, so that rustdoc reuses the dependencies that clippy has checked.
+    let mut command = context.in_background(context.workspace.cargo_with_clippy("doc"));
+    // `--examples` activates the dev-dependencies, so that rustdoc reuses the crates that clippy has checked.
     command.args(["--lib", "--bins", "--examples", "--no-deps", "--keep-going"]).env("RUSTDOCFLAGS", flags);
     command
 }
 
 pub(crate) fn tests(context: &Context) -> Result<Outcome> {
+    install::unit_test_tools()?;
     run(context.in_background(context.cargo_test()).args(&context.unit_targets).arg("--no-run"))?;
     let mut command = context.cargo_test();
     // Without a collector, the proxy's test of it reports itself as not run.

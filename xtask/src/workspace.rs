@@ -34,12 +34,11 @@ impl Workspace {
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         command.current_dir(&self.root);
         command.env("CARGO_TARGET_DIR", self.target_directory()).env("CARGO_TERM_COLOR", "never");
-        // CI compiles each crate once, so incremental state, extra codegen units and debug info only cost time.
+        // CI compiles each crate once, so incremental state only costs time, unless a developer has left some.
         if is_ci() {
-            command
-                .env("CARGO_INCREMENTAL", "0")
-                .env("CARGO_PROFILE_TEST_CODEGEN_UNITS", "4")
-                .env("CARGO_PROFILE_DEV_DEBUG", "0");
+            let state = std::fs::read_dir(self.target_directory().join("debug/incremental"));
+            let has_state = state.is_ok_and(|mut crates| crates.next().is_some());
+            command.env("CARGO_PROFILE_TEST_INCREMENTAL", has_state.to_string());
         }
         // `cargo run` sets these. Build scripts that track them would rerun whenever the user calls cargo directly.
         for variable in ["CARGO_MANIFEST_DIR", "CARGO_PKG_NAME", "CARGO_PKG_VERSION", "RUSTC_WORKSPACE_WRAPPER"] {
@@ -82,6 +81,13 @@ impl Workspace {
     pub(crate) fn cargo_workspace(&self, subcommand: &str) -> Command {
         let mut command = self.cargo_for_tests(subcommand);
         command.arg("--workspace");
+        command
+    }
+
+    /// Like [`Self::cargo_workspace`], with clippy in the place of rustc for the workspace's crates.
+    pub(crate) fn cargo_with_clippy(&self, subcommand: &str) -> Command {
+        let mut command = self.cargo_workspace(subcommand);
+        command.env("RUSTC_WORKSPACE_WRAPPER", self.root.join("xtask/clippy-wrapper.sh"));
         command
     }
 

@@ -43,7 +43,7 @@ pub mod blocking {
     use super::{POLL_INTERVAL, timeout_message};
 
     /// Long waits back off to this interval, because an attempt often starts a process.
-    const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
+    const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
     /// Polls `attempt` until it succeeds.
     ///
