@@ -10,19 +10,23 @@
 //! - Nothing is imported once a client may have written to Lictor.
 //! - Each step can run again, and what undoes it is stored before it begins.
 //! - No volume of Consul is touched.
+//! - Both sides are read from their snapshots, which they stream. A list of all keys could exhaust their memory.
 
 mod agent;
 mod callers;
 mod contents;
+mod definitions;
 mod fence;
 mod gitops;
 mod import;
 mod locks;
 mod obstacles;
+mod overrides;
 mod plan;
 mod record;
 mod registrations;
 mod release;
+mod snapshot;
 mod switch;
 mod undo;
 
@@ -30,7 +34,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::Cluster;
 use crate::datacenter::Datacenter;
@@ -237,16 +241,28 @@ impl Adoption<'_> {
 
     /// Repeats `attempt` until it succeeds, for at most the timeout of a step.
     async fn until<T>(&self, what: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+        self.repeat(what, 1, attempt).await
+    }
+
+    /// Like [`Self::until`], with a backoff, because each attempt costs a server a snapshot.
+    async fn until_saved<T>(&self, what: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+        self.repeat(what, 2, attempt).await
+    }
+
+    async fn repeat<T>(&self, what: &str, backoff_factor: u32, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
         let deadline = Instant::now() + self.flags.timeout;
+        let mut interval = POLL_INTERVAL;
+
         loop {
             match attempt().await {
                 Err(error) if error.is_forbidden() => return Err(error),
                 Err(error) if Instant::now() >= deadline => {
                     return Err(Error::new(format!("timed out waiting for {what}: {error}")));
                 }
-                Err(_) => sleep(POLL_INTERVAL).await,
+                Err(_) => sleep_until(deadline.min(Instant::now() + interval)).await,
                 done => return done,
             }
+            interval *= backoff_factor;
         }
     }
 }

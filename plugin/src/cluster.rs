@@ -198,7 +198,8 @@ pub(crate) async fn list<K>(api: &Api<K>, params: ListParams, plural: &str) -> R
 where
     K: Clone + DeserializeOwned + Debug,
 {
-    let (mut objects, mut params) = (Vec::new(), params.limit(PAGE_SIZE));
+    let mut objects = Vec::new();
+    let mut params = ListParams { limit: params.limit.or(Some(PAGE_SIZE)), ..params };
     loop {
         let page = api.list(&params).await.map_err(Error::during(format!("list {plural}")))?;
         objects.extend(page.items);

@@ -89,6 +89,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "plugin",
         &[
+            "config",
             "peering",
             "types",
             "runtime",

@@ -13,6 +13,7 @@ use lictor_identity::SealKey;
 use lictor_runtime::SystemRng;
 use lictor_server::archive::consul::{self, Carried};
 use lictor_server::archive::container::{self, ArchiveError, Contents};
+use lictor_server::archive::listing;
 use lictor_state::Store;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -41,6 +42,9 @@ pub(crate) enum SnapshotCommand {
     Inspect(InspectFlags),
     /// Print the contents of a snapshot file as JSON, without secrets
     Decode(DecodeFlags),
+    /// Print the rows that `kubectl lictor adopt` compares. The format is internal
+    #[command(hide = true)]
+    Rows(DecodeFlags),
 }
 
 /// Flags of `lictor snapshot save`.
@@ -117,6 +121,7 @@ pub(super) async fn run(command: SnapshotCommand) -> Result<Output, Failure> {
         SnapshotCommand::Restore(flags) => restore(&Api::connect(&flags.api)?, &flags.file).await,
         SnapshotCommand::Inspect(flags) => inspect(&flags),
         SnapshotCommand::Decode(flags) => decode::decode(&flags.file),
+        SnapshotCommand::Rows(flags) => rows(&flags.file),
     }
 }
 
@@ -282,6 +287,14 @@ async fn restore(api: &Api, path: &Path) -> Result<Output, Failure> {
     }
     let summary = String::from_utf8_lossy(&summary);
     Ok(Output::lines(std::iter::once("Restored snapshot").chain(summary.lines())))
+}
+
+fn rows(path: &Path) -> Result<Output, Failure> {
+    let mut stdout = io::BufWriter::new(io::stdout().lock());
+    listing::write(path, &mut stdout).map_err(Failure::because("Error reading snapshot"))?;
+    stdout.flush().map_err(Failure::because("Error printing JSON"))?;
+
+    Ok(Output::default())
 }
 
 fn inspect(flags: &InspectFlags) -> Result<Output, Failure> {

@@ -16,6 +16,8 @@ use crate::{Result, pods};
 
 /// HTTP, HTTPS and gRPC.
 const PORTS: [u16; 3] = [8500, 8501, 8502];
+/// Each can take a megabyte in the API server.
+const CONFIG_MAPS_AT_ONCE: u32 = 32;
 
 /// Workloads and ConfigMaps as `namespace/name`, and other callers by address.
 pub(super) async fn find(adoption: &Adoption<'_>, agents: &[Agent], services: &[Service]) -> Result<BTreeSet<String>> {
@@ -25,7 +27,9 @@ pub(super) async fn find(adoption: &Adoption<'_>, agents: &[Agent], services: &[
 
     let client = &adoption.cluster.client;
     let all = list(&Api::<Pod>::all(client.clone()), ListParams::default(), "pods").await?;
-    let config_maps = list(&Api::<ConfigMap>::all(client.clone()), ListParams::default(), "ConfigMaps").await?;
+    let config_maps =
+        list(&Api::<ConfigMap>::all(client.clone()), ListParams::default().limit(CONFIG_MAPS_AT_ONCE), "ConfigMaps")
+            .await?;
 
     let mut callers = BTreeSet::new();
     for address in addresses {

@@ -22,7 +22,7 @@ use crate::output::some_of;
 use crate::{Error, Result};
 
 /// Consul reads a directory in lexical order, and the last file wins.
-const FILE: &str = "zz-lictor-fence.json";
+pub(super) const FILE: &str = "zz-lictor-fence.json";
 /// A change of a pod makes its kubelet refresh the volumes at once, instead of within a minute.
 const REFRESH_ANNOTATION: &str = "lictor.dev/fence-refresh";
 const LOOPBACK: &str = "127.0.0.1";
@@ -155,7 +155,7 @@ async fn until_led(adoption: &Adoption<'_>, server: &Agent) -> Result<()> {
     adoption.until("Consul's leader", has_leader).await
 }
 
-fn directory(agent: &Agent) -> Result<ConfigDirectory> {
+pub(super) fn directory(agent: &Agent) -> Result<ConfigDirectory> {
     config_directory(&agent.pod).ok_or_else(|| {
         Error::new(format!("pod {} has no ConfigMap in its volume config, as the chart has", agent.name()))
     })

@@ -1,52 +1,27 @@
-//! Imports Consul's snapshot, and compares the result with what Consul serves.
+//! Imports Consul's snapshot, and compares the result with what Consul stores.
 
-use std::io::Write;
-use std::process::Command;
-
-use serde::Deserialize;
+use lictor_client::{Client, encode_path};
+use lictor_types::KvEntry;
 
 use super::Adoption;
 use super::agent::Agent;
 use super::contents::{Contents, Kind, Row};
 use super::locks::Session;
+use super::snapshot::Snapshot;
 use crate::output::{counted, some_of};
 use crate::servers::{Servers, failed};
 use crate::{Error, Result};
 
+/// A read of a key that does not exist returns the index of the last change of any key.
+const ABSENT_KEY: &str = "/v1/kv/lictor-adopt-absent";
+/// How many keys are also read through both APIs.
+const SAMPLED_KEYS: usize = 8;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Strictness {
-    /// Clients go on writing, so only the rows that are older than the snapshot can be compared.
+    /// Clients go on writing, so only the snapshot can be compared.
     Rehearsal,
     Fenced,
-}
-
-/// What `lictor snapshot inspect` predicts of an import.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Inspection {
-    /// What is imported and what is not, as lines.
-    pub restore: Vec<String>,
-    #[serde(default)]
-    pub obstacles: Vec<String>,
-}
-
-pub(super) async fn inspect(consul: &Agent) -> Result<Inspection> {
-    const INSPECT: &str = "inspect Consul's snapshot";
-    let (snapshot, _) = consul.client.get_bytes("/v1/snapshot", &[]).await.map_err(Error::during("save a snapshot"))?;
-
-    // Only its owner can read the file, which has Consul's secrets.
-    let mut file = tempfile::NamedTempFile::new().map_err(Error::during(INSPECT))?;
-    file.write_all(&snapshot).map_err(Error::during(INSPECT))?;
-
-    let mut command = Command::new(std::env::current_exe().map_err(Error::during("find the lictor binary"))?);
-    std::os::unix::process::CommandExt::arg0(&mut command, "lictor");
-    let output = command.args(["snapshot", "inspect", "-format=json"]).arg(file.path()).output();
-    let output = output.map_err(Error::during(INSPECT))?;
-    if !output.status.success() {
-        return Err(Error::new(format!("failed to {INSPECT}: {}", String::from_utf8_lossy(&output.stderr).trim())));
-    }
-
-    serde_json::from_slice(&output.stdout).map_err(Error::during(INSPECT))
 }
 
 /// Replaces Lictor's state with Consul's. Returns the sessions that hold a lock in Consul.
@@ -57,32 +32,78 @@ pub(super) async fn copy(
     strictness: Strictness,
 ) -> Result<Vec<Session>> {
     // A new leader may not yet serve reads.
-    let save = async || consul.client.get_bytes("/v1/snapshot", &[]).await.map_err(Error::during("save a snapshot"));
-    let (snapshot, meta) = adoption.until("Consul's snapshot", save).await?;
+    let snapshot =
+        adoption.until_saved("Consul's snapshot", async || Snapshot::save("Consul", &consul.client).await).await?;
 
     let imported = async {
-        lictor.client.put_bytes("/v1/snapshot", &[], snapshot).await.map_err(failed("import the snapshot"))?;
+        lictor
+            .client
+            .put_bytes("/v1/snapshot", &[], snapshot.bytes()?.into())
+            .await
+            .map_err(failed("import the snapshot"))?;
         adoption.progress("comparing both sides");
 
-        // The restore has removed the management token for a moment, and a policy's list needs it.
-        let read = async || {
-            lictor.get::<serde_json::Value>("/v1/acl/token/self", &[]).await?;
-            Contents::read("Lictor", &lictor.client).await
-        };
-        adoption.until("the imported state", read).await
+        // The restore has removed the management token for a moment, and a snapshot needs it.
+        let has_token = async || lictor.get::<serde_json::Value>("/v1/acl/token/self", &[]).await;
+        adoption.until("the management token", has_token).await?;
+        adoption.until_saved("the imported state", async || Contents::read_lictor(&lictor.client).await).await
     };
-    let original = adoption.until("Consul's state", async || Contents::read("Consul", &consul.client).await);
-    let (imported, original) = tokio::try_join!(imported, original)?;
+    let (imported, mut original) = tokio::try_join!(imported, Contents::from_consul(&snapshot))?;
 
-    let differences = differences(&original, &imported, meta.index, strictness);
+    // A container in one of Consul's pods can write behind the fence.
+    let index = original.index;
+    if strictness == Strictness::Fenced
+        && adoption.until("Consul's index", async || index_of_keys(consul).await).await? > index
+    {
+        let mut later =
+            adoption.until_saved("Consul's state", async || Contents::read_consul(&consul.client).await).await?;
+        // The holder of a session that has ended meanwhile does not know that.
+        later.holders.append(&mut original.holders);
+        original = later;
+    }
+
+    original.remove_expiring_tokens();
+    let mut differences = differences(&original, &imported, index, strictness);
+    if differences.is_empty() {
+        differences = adoption.until("a sample of keys", async || sample(&imported, consul, lictor).await).await?;
+    }
     if !differences.is_empty() {
         return Err(Error::new(format!("the import differs from Consul: {}", some_of(differences))));
     }
 
     let counts = [(Kind::Key, "key"), (Kind::Service, "service instance"), (Kind::Token, "token")];
     let counts = counts.map(|(kind, noun)| counted(original.count(kind), noun)).join(", ");
-    adoption.progress(&format!("they are equal at index {}: {counts}", meta.index));
+    adoption.progress(&format!("they are equal at index {index}: {counts}"));
     Ok(original.holders)
+}
+
+/// Compares some keys as both APIs serve them, since the import and the listing of a snapshot share their decoder.
+async fn sample(imported: &Contents, consul: &Agent, lictor: &Servers) -> Result<Vec<String>> {
+    let keys = imported.rows.iter().filter(|((kind, _), _)| *kind == Kind::Key);
+    let mut differences = Vec::new();
+
+    for ((_, key), row) in keys.step_by(imported.count(Kind::Key) / SAMPLED_KEYS + 1) {
+        let read = async |client: &Client| {
+            let entries = client.find_json::<[KvEntry; 1]>(&format!("/v1/kv/{}", encode_path(key)), &[]).await;
+            Ok::<_, Error>(entries.map_err(Error::during(format!("read the key {key}")))?.0)
+        };
+        // An unusual name may not work in a URL, and in the rehearsal a client may have changed the key.
+        let (Ok(Some([original])), copy) = tokio::join!(read(&consul.client), read(&lictor.client)) else { continue };
+        if original.key != *key || original.modify_index.0 != row.modify_index {
+            continue;
+        }
+
+        if copy?.is_none_or(|[copy]| copy.value != original.value || copy.flags != original.flags) {
+            differences.push(format!("key {key} is served with other content"));
+        }
+    }
+
+    Ok(differences)
+}
+
+pub(super) async fn index_of_keys(consul: &Agent) -> Result<u64> {
+    let read = consul.client.find_json::<serde_json::Value>(ABSENT_KEY, &[("consistent", "")]).await;
+    Ok(read.map_err(Error::during("read the index of Consul's keys"))?.1.index)
 }
 
 /// `index` is the snapshot's.
@@ -98,8 +119,6 @@ fn differences(original: &Contents, imported: &Contents, index: u64, strictness:
 
         let indexes = |row: &Row| (row.modify_index, row.other_indexes);
         match imported.rows.get(id) {
-            // Nodes and their rows show no index, so they may be newer too.
-            _ if strictness == Strictness::Rehearsal && row.modify_index == 0 => {}
             None => differences.push(format!("{kind} {name} is missing")),
             Some(copy) if copy.content != row.content => differences.push(format!("{kind} {name} has other content")),
             Some(copy) if *kind == Kind::Key && !is_newer && indexes(copy) != indexes(row) => {
@@ -127,7 +146,7 @@ mod tests {
             let row = |&(key, content, modify_index): &(&str, &str, u64)| {
                 ((Kind::Key, key.to_owned()), Row { content: content.to_owned(), modify_index, ..Row::default() })
             };
-            Contents { rows: keys.iter().map(row).collect(), holders: Vec::new() }
+            Contents { rows: keys.iter().map(row).collect(), ..Contents::default() }
         };
         let imported = side(&[("a", "1", 5)]);
 

@@ -37,7 +37,7 @@ pub(super) fn of_pods(release: &Release, pods: &[Pod]) -> Vec<String> {
             .is_some_and(|spec| spec.host_pid == Some(true) || spec.share_process_namespace == Some(true));
 
         if !pods::is_ready(pod) {
-            obstacles.push(format!("pod {name} is not ready, so it cannot be fenced: repair or delete it"));
+            obstacles.push(format!("pod {name} is not ready, so it cannot be fenced: repair it"));
         } else if pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true)) {
             obstacles.push(format!("pod {name} has hostNetwork, so its node's clients pass the fence: disable that"));
         } else if shares_processes || release::config_directory(pod).is_none() {
@@ -150,7 +150,8 @@ pub(super) fn of_node_agents(pods: &[Pod]) -> Option<String> {
         return None;
     }
 
-    let fix = "point their clients at the servers' Service, and disable client in the release";
+    let fix = "point their clients at the servers' Service, register their services there, and only then disable client \
+               in the release, which deletes what the agents have registered";
     Some(format!("Consul's node agents serve HTTPS, and Lictor's cannot: {fix}"))
 }
 

@@ -12,17 +12,25 @@ use serde_json::Value;
 
 use super::agent::{Agent, each};
 use super::contents::{Contents, Kind, string};
-use super::{Adoption, callers, gitops, import, locks, obstacles, registrations};
+use super::snapshot::{Inspection, Snapshot};
+use super::{Adoption, callers, definitions, gitops, locks, obstacles, overrides, registrations};
 use crate::cluster::list;
 use crate::output::{counted, some_of};
 use crate::servers::Servers;
 use crate::{Error, Report, Result};
+
+/// Even `connectInject.enabled` is part of the agents' pod template, and their data is in an `emptyDir` by default.
+const REPLACED_AGENTS: &str = "Warning: an upgrade of the release can replace its node agents, which then lose their \
+    registered services. Set client.updateStrategy to \"type: OnDelete\" in the same upgrade. Where an agent must be \
+    replaced, have its programs register again.";
 
 #[derive(Default)]
 pub(super) struct Plan {
     /// Each with its heading.
     sections: Vec<(&'static str, Vec<String>)>,
     obstacles: Vec<String>,
+    has_mesh: bool,
+    has_node_agents: bool,
     pub lock_wait: Duration,
 }
 
@@ -34,6 +42,7 @@ impl Plan {
         let pods = release.pods(cluster).await?;
         let mut plan = Self { obstacles: obstacles::of_pods(release, &pods), ..Self::default() };
         plan.obstacles.extend(obstacles::of_node_agents(&pods));
+        plan.has_node_agents = release.node_agents.is_some();
         if !datacenter.is_observed || !datacenter.holds("Ready") {
             plan.obstacles.push(format!("datacenter {datacenter} is not ready: {}", datacenter.message("Ready")));
         }
@@ -51,6 +60,7 @@ impl Plan {
             plan.obstacles.extend(obstacles::of_policies(&policies, &pods, &datacenter.names.labels()));
         }
 
+        plan.obstacles.extend(overrides::obstacles(&agents).await?);
         plan.add_consul(adoption, &agents, &services).await?;
         plan.add_import(adoption, &agents).await?;
         plan.add_interruptions(adoption, &agents, &services).await?;
@@ -72,6 +82,9 @@ impl Plan {
         }
 
         if self.is_blocked() {
+            if self.has_node_agents {
+                lines.push(REPLACED_AGENTS.to_owned());
+            }
             lines.push("Nothing was changed.".to_owned());
             return Report::text(lines.join("\n")).with_code(2);
         }
@@ -113,14 +126,14 @@ impl Plan {
 
     async fn add_import(&mut self, adoption: &Adoption<'_>, agents: &[Agent]) -> Result<()> {
         let Adoption { cluster, datacenter, flags, .. } = adoption;
-        let consul = Agent::server(agents)?;
-        let import::Inspection { restore: mut lines, obstacles } = import::inspect(consul).await?;
+        let consul = Agent::leader(agents).await?;
+        let snapshot = Snapshot::save("Consul", &consul.client).await?;
+        let (Inspection { restore: mut lines, obstacles }, contents) =
+            tokio::try_join!(snapshot.inspect(), Contents::from_consul(&snapshot))?;
         self.obstacles.extend(obstacles.iter().map(|row| format!("change in Consul what cannot be imported: {row}")));
 
-        let nodes: Vec<Value> = consul.get("/v1/internal/ui/nodes").await?;
-        let mut instances = nodes.iter().flat_map(|node| super::contents::items(&node["Services"]));
-        if let Some(proxy) = instances.find(|instance| !string(&instance["Kind"]).is_empty()) {
-            let name = string(&proxy["Service"]);
+        if let Some(name) = &contents.mesh_service {
+            self.has_mesh = true;
             self.obstacles
                 .push(format!("Consul has a mesh ({name}): follow \"Replace consul-k8s\" in the manual instead"));
         }
@@ -144,12 +157,12 @@ impl Plan {
             lines.push("Left out: the agents' default tokens. A request without a token is anonymous.".to_owned());
         }
 
-        match locks::wait(&Contents::read("Consul", &consul.client).await?.holders, flags.lock_wait) {
+        match locks::wait(&contents.holders, flags.lock_wait) {
             Ok(wait) => self.lock_wait = wait,
             Err(error) => self.obstacles.push(error.to_string()),
         }
 
-        let lictor = Contents::read("Lictor", &Servers::connect(cluster, datacenter).await?.client).await?;
+        let lictor = Contents::read_lictor(&Servers::connect(cluster, datacenter).await?.client).await?;
         let own = [(Kind::Key, "key"), (Kind::Service, "service instance"), (Kind::Policy, "ACL rule set")];
         let own = own.into_iter().filter(|(kind, _)| lictor.count(*kind) > 0);
         let own = Vec::from_iter(own.map(|(kind, noun)| counted(lictor.count(kind), noun))).join(", ");
@@ -206,10 +219,18 @@ impl Plan {
 
         let deployments = Api::<Deployment>::namespaced(cluster.client.clone(), &release.namespace);
         let others = list(&deployments, ListParams::default().labels(&release.selector()), "Deployments").await?;
+        let unprotected = definitions::obstacle(adoption).await?;
+        let may_disable_injector = unprotected.is_none() && !self.has_mesh;
+        self.obstacles.extend(unprotected);
+
         // Without Consul it fails, and its webhook then rejects every new pod, those of Lictor's node agents too.
         if let Some(injector) = others.iter().find(|other| other.name_any().contains("-connect-injector")) {
-            let name = injector.name_any();
-            self.obstacles.push(format!("{name} needs Consul: upgrade the release with connectInject.enabled: false"));
+            let fix = if may_disable_injector {
+                "upgrade the release with connectInject.enabled: false"
+            } else {
+                "leave it until the rest is done, and read the plan again"
+            };
+            self.obstacles.push(format!("{} needs Consul: {fix}", injector.name_any()));
         } else if !others.is_empty() {
             let names = some_of(others.iter().map(ResourceExt::name_any));
             lines.push(format!("These parts of the release need Consul, and stop working: {names}."));

@@ -8,6 +8,7 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
+use lictor_crds::pruning;
 use serde_json::{Map, Value, json};
 
 use super::agent::{Agent, each};
@@ -26,11 +27,7 @@ pub(super) fn patch_params() -> PatchParams {
 
 pub(super) async fn services_to_lictor(adoption: &Adoption<'_>, record: &Record) -> Result<()> {
     // An upgrade or a sync that no longer has a Service must not delete it.
-    let kept = json!({
-        "helm.sh/resource-policy": "keep",
-        "argocd.argoproj.io/sync-options": "Delete=false,Prune=false",
-        "kustomize.toolkit.fluxcd.io/prune": "disabled",
-    });
+    let kept = pruning::protection(&BTreeMap::new());
 
     let switch = async |(name, original): (&String, &OriginalService)| {
         let lictor = successors(adoption, original);

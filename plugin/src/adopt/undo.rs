@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::agent::Agent;
 use super::contents::{Contents, Kind, string};
 use super::record::{Record, Stage};
-use super::{Adoption, fence, locks, registrations, release, switch};
+use super::{Adoption, fence, import, locks, registrations, release, switch};
 use crate::cluster::list;
 use crate::output::counted;
 use crate::servers::Servers;
@@ -89,26 +89,26 @@ async fn stop_lictor(adoption: &Adoption<'_>) -> Result<()> {
 /// Describes what an undo loses, and records how long Lictor's locks may be believed.
 async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String> {
     let Adoption { cluster, datacenter, .. } = adoption;
-    let consul = read_consul(adoption).await?;
+    let consul = Contents::read_consul(&led_server(adoption).await?.client).await;
 
     let reading = async {
         let servers = Servers::connect(cluster, datacenter).await?;
-        let mut contents = Contents::read("Lictor", &servers.client).await?;
+        let mut contents = Contents::read_lictor(&servers.client).await?;
 
         // The management token is the operator's, not a client's write.
         let own: serde_json::Value = servers.get("/v1/acl/token/self", &[]).await?;
         let own = (Kind::Token, string(&own["AccessorID"]).to_owned());
-        if !consul.rows.contains_key(&own) {
+        if consul.as_ref().is_ok_and(|consul| !consul.rows.contains_key(&own)) {
             contents.rows.remove(&own);
         }
         Ok::<_, Error>(contents)
     };
-    let lictor = match (reading.await, adoption.flags.lock_wait) {
+    let mut lictor = match (reading.await, adoption.flags.lock_wait) {
         (Ok(lictor), _) => lictor,
         // A datacenter that does not work is the best reason to go back.
         (Err(error), Some(wait)) => {
             record.lock_wait = wait;
-            return Ok(format!("Every write since the switch is lost, and they cannot be listed: {error}"));
+            return Ok(unlisted(&error));
         }
         (Err(error), None) => {
             return Err(error.with_fix("to go back nevertheless, set --lock-wait to the longest TTL and lock delay"));
@@ -116,6 +116,15 @@ async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String>
     };
     // A client may be about to take again a lock that it had in Consul.
     record.lock_wait = record.lock_wait.max(locks::wait(&lictor.holders, adoption.flags.lock_wait)?);
+
+    // Consul can serve without the space for a snapshot.
+    let mut consul = match consul {
+        Ok(consul) => consul,
+        Err(error) => return Ok(unlisted(&error)),
+    };
+    for id in consul.remove_expiring_tokens() {
+        lictor.rows.remove(&id);
+    }
 
     let lost = lost_writes(&consul, &lictor, &record.registrations);
     let mut lines = vec![format!("Going back loses {} since the switch:", counted(lost.len(), "change"))];
@@ -127,18 +136,22 @@ async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String>
     Ok(lines.join("\n"))
 }
 
-/// Reads from the first of Consul's servers that responds. Without one, there is nothing to go back to.
-async fn read_consul(adoption: &Adoption<'_>) -> Result<Contents> {
+fn unlisted(error: &Error) -> String {
+    format!("Every write since the switch is lost, and they cannot be listed: {error}")
+}
+
+/// The first of Consul's servers that serves a read. Without one, there is nothing to go back to.
+async fn led_server(adoption: &Adoption<'_>) -> Result<Agent> {
     let Adoption { cluster, release, .. } = adoption;
     let mut failure = Error::new("no server of Consul runs");
 
     for pod in release.pods(cluster).await?.into_iter().filter(release::is_server) {
         let read = async {
             let server = Agent::connect(adoption, pod, release.token.clone()).await?;
-            Contents::read("Consul", &server.client).await
+            import::index_of_keys(&server).await.map(|_| server)
         };
         match read.await {
-            Ok(contents) => return Ok(contents),
+            Ok(server) => return Ok(server),
             Err(error) => failure = error,
         }
     }

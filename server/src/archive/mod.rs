@@ -14,6 +14,8 @@
 
 pub mod consul;
 pub mod container;
+#[doc(hidden)]
+pub mod listing;
 pub(crate) mod restore;
 pub(crate) mod save;
 

@@ -16,7 +16,7 @@ mod rows;
 mod tally;
 
 use std::collections::BTreeMap;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Write};
 
 use lictor_identity::SealKey;
 use lictor_state::Store;
@@ -24,7 +24,7 @@ use lictor_state::snapshot_chunks::SectionSize;
 use lictor_types::Index;
 use serde::Deserialize;
 
-use super::container::{self, ArchiveError, Contents, PART_BYTES, damaged};
+use super::container::{self, ArchiveError, Contents, Meta, PART_BYTES, damaged};
 use record::Records;
 use rows::Import;
 pub use tally::Tally;
@@ -63,6 +63,21 @@ pub fn read(from: impl Read, into: Store, seal: &SealKey) -> Result<Carried, Arc
     })?;
     let (store, tally) = import.finish();
     Ok(Carried { contents: Contents { meta, sections }, store, tally })
+}
+
+/// Writes the records as Consul has stored them, so that an import can be compared with something that it did not make.
+pub(super) fn list(from: impl Read, to: &mut dyn Write) -> Result<Meta, ArchiveError> {
+    container::unpack(from, |_, state| {
+        let mut records = Records::new(BufReader::with_capacity(PART_BYTES, state));
+        records.read::<Header>()?;
+
+        while let Some(kind) = records.next_type()? {
+            if let Some(line) = rows::listed(kind, &mut records)? {
+                line.write(to)?;
+            }
+        }
+        Ok(())
+    })
 }
 
 /// Reads the entire stream and returns the count and size of each record type.

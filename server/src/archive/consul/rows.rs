@@ -23,6 +23,7 @@ use super::record::{Json, Raw, Records};
 use super::tally::Tally;
 use crate::acl::{RESERVED, check_binding, read_row, seal_secret};
 use crate::archive::container::damaged;
+use crate::archive::listing::Line;
 use crate::prepared_query::seal_token;
 
 /// The maximum number of passes over rows with missing dependencies. Each pass resolves more of a dependency chain.
@@ -46,6 +47,46 @@ struct DirEntry {
     modify_index: u64,
     namespace: String,
     partition: String,
+}
+
+impl DirEntry {
+    fn has_tenancy(&self) -> bool {
+        [&self.namespace, &self.partition].iter().any(|name| !matches!(name.as_str(), "" | "default"))
+    }
+
+    fn into_entry(self) -> KvEntry {
+        KvEntry {
+            lock_index: self.lock_index,
+            key: String::from_utf8_lossy(&self.key.0).into_owned(),
+            flags: self.flags,
+            value: self.value.0,
+            session: Some(self.session).filter(|session| !session.is_empty()),
+            create_index: Index(self.create_index),
+            modify_index: Index(self.modify_index),
+        }
+    }
+}
+
+/// Reads the next record for a listing. Like Consul's API by default, that omits peers, namespaces and partitions.
+pub(super) fn listed(kind: u8, records: &mut Records<impl Read>) -> io::Result<Option<Line>> {
+    let line = match kind {
+        kinds::KEY => {
+            let entry: DirEntry = records.read()?;
+            return Ok((!entry.has_tenancy()).then(|| Line::from_key(entry.into_entry())));
+        }
+        kinds::SESSION => Line::Session,
+        kinds::REGISTER => Line::Registration,
+        kinds::PREPARED_QUERY => Line::Query,
+        kinds::POLICY => Line::Policy,
+        kinds::ROLE => Line::Role,
+        kinds::TOKEN => Line::Token,
+        _ => return records.read::<serde::de::IgnoredAny>().map(|_| None),
+    };
+
+    let row = Row::read(records)?;
+    let part = ["Service", "Check"].iter().find_map(|name| Row::of(row.0.get(*name)?.clone()));
+    let is_local = row.other_tenancy().is_none() && part.is_none_or(|part| part.other_tenancy().is_none());
+    Ok(is_local.then(|| line(Value::Object(row.0))))
 }
 
 /// The fields of a record.
@@ -286,8 +327,7 @@ impl<'a> Import<'a> {
 
     fn key(&mut self, entry: DirEntry) {
         let name = String::from_utf8_lossy(&entry.key.0).into_owned();
-        let has_tenancy = [&entry.namespace, &entry.partition].iter().any(|it| !matches!(it.as_str(), "" | "default"));
-        let why = if has_tenancy {
+        let why = if entry.has_tenancy() {
             "it is in a namespace of Consul Enterprise, which Lictor does not support"
         } else if self.deleting.contains(&entry.session) {
             "it is deleted with the session that holds it (Behavior delete)"
@@ -296,15 +336,7 @@ impl<'a> Import<'a> {
         } else if name.is_empty() {
             "it has no name"
         } else {
-            self.store.import_key(KvEntry {
-                lock_index: entry.lock_index,
-                key: name,
-                flags: entry.flags,
-                value: entry.value.0,
-                session: None,
-                create_index: Index(entry.create_index),
-                modify_index: Index(entry.modify_index),
-            });
+            self.store.import_key(KvEntry { session: None, ..entry.into_entry() });
             return self.tally.take("KVS", 1);
         };
         self.tally.leave_out("KVS", &name, why);
