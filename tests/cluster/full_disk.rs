@@ -1,14 +1,11 @@
-//! The leader's disk fills up, on a real file system.
+//! Another program fills the servers' disks, on a real file system.
 
-use std::fs::File;
-use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_tests::{TestCluster, eventually, skipped};
+use lictor_tests::{TestCluster, eventually, http, skipped};
 
+use crate::disk::Disk;
 use crate::journal::{Writers, everything, nothing_is_lost, write_large_values};
 
 /// Room for the log's segment, its spare, and one more, of 64 MiB each.
@@ -18,59 +15,13 @@ const DISK_LIMIT: Duration = Duration::from_secs(30);
 /// Acknowledged writes in each phase.
 const WRITES: u64 = 200;
 
-/// A tmpfs mount, unmounted on drop, even if the test fails.
-struct Disk(PathBuf);
-
-impl Disk {
-    /// Mounts a tmpfs over `directory`, preserving its contents. Fails where mounting is not possible.
-    fn under(directory: &Path) -> Result<Self, String> {
-        let aside = directory.with_extension("aside");
-        std::fs::rename(directory, &aside).map_err(|error| error.to_string())?;
-        std::fs::create_dir(directory).map_err(|error| error.to_string())?;
-        let mounted = run(Command::new("mount")
-            .args(["-t", "tmpfs", "-o"])
-            .arg(format!("size={DISK_BYTES}"))
-            .args(["tmpfs".as_ref(), directory.as_os_str()]))
-        .map(|()| Self(directory.to_owned()))?;
-        run(Command::new("cp").args(["-a", "--sparse=never"]).arg(aside.join(".")).arg(directory))?;
-        Ok(mounted)
-    }
-
-    /// Fills the remaining space.
-    fn fill(&self) {
-        let mut ballast = File::create(self.0.join("ballast")).expect("a file");
-        for size in [1024 * 1024, 4096] {
-            while ballast.write_all(&vec![1; size]).is_ok() {}
-        }
-    }
-
-    /// Frees the space taken by `fill`.
-    fn free(&self) {
-        std::fs::remove_file(self.0.join("ballast")).expect("the ballast file is deleted");
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        // Lazy unmount: the server may still be running.
-        if let Err(error) = run(Command::new("umount").arg("-l").arg(&self.0)) {
-            eprintln!("{} stays mounted: {error}", self.0.display());
-        }
-    }
-}
-
-fn run(command: &mut Command) -> Result<(), String> {
-    let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()) }
-}
-
 /// Consul #665: a full disk crashed the server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_full_disk_steps_down_and_loses_no_write() {
     let mut cluster = TestCluster::start(3).await;
     let victim = cluster.leader().await;
     cluster.servers[victim].terminate();
-    let disk = match Disk::under(&cluster.directory.path().join(&cluster.servers[victim].name)) {
+    let disk = match Disk::under(&cluster.directory.path().join(&cluster.servers[victim].name), DISK_BYTES) {
         Ok(disk) => disk,
         Err(reason) => return skipped("a full disk", &reason),
     };
@@ -119,6 +70,65 @@ async fn leader_with_full_disk_steps_down_and_loses_no_write() {
         assert!(server.ended().is_none() && !server.log().contains("panicked"), "{} exited or panicked", server.name);
     }
     println!("summary: {} writes acknowledged around a full disk, 0 lost", acknowledged.len());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_servers_are_unhealthy_and_name_the_disk_also_after_a_restart() {
+    let mut cluster = TestCluster::start(3).await;
+    let disks = match Disk::under_servers(&mut cluster, DISK_BYTES).await {
+        Ok(disks) => disks,
+        Err(reason) => return skipped("full disks", &reason),
+    };
+    assert_health(&cluster, 200, 3).await;
+
+    for disk in &disks {
+        disk.fill();
+    }
+    let growing = write_large_values(&cluster.client.client(), 1);
+    assert_only_reads_work(&cluster).await;
+    drop(growing);
+
+    for server in &mut cluster.servers {
+        server.kill();
+        server.start();
+    }
+    assert_only_reads_work(&cluster).await;
+
+    // One server with space is no quorum.
+    disks[0].free();
+    assert_health(&cluster, 429, 1).await;
+    assert_only_reads_work(&cluster).await;
+
+    disks[1].free();
+    disks[2].free();
+    assert_health(&cluster, 200, 3).await;
+    until_response(&cluster, "PUT /v1/kv/probe", |status, _| status == 200).await;
+}
+
+async fn assert_only_reads_work(cluster: &TestCluster) {
+    let has_no_tolerance = |status, body: &str| status == 429 && body.contains(r#""FailureTolerance":0"#);
+    until_response(cluster, "PUT /v1/kv/probe", |status, body| status == 500 && body.contains("disk")).await;
+    until_response(cluster, "GET /v1/operator/autopilot/health", has_no_tolerance).await;
+    until_response(cluster, "GET /v1/kv/first?consistent", |status, _| status == 200).await;
+}
+
+async fn assert_health(cluster: &TestCluster, expected: u16, healthy_servers: usize) {
+    until_response(cluster, "GET /v1/operator/autopilot/health", |status, body| {
+        let health: serde_json::Value = serde_json::from_str(body).unwrap_or_default();
+        let servers = health["Servers"].as_array().into_iter().flatten();
+        status == expected && servers.filter(|server| server["Healthy"] == true).count() == healthy_servers
+    })
+    .await;
+}
+
+async fn until_response(cluster: &TestCluster, request: &str, is_expected: impl Fn(u16, &str) -> bool) {
+    let address = format!("{}:8500", cluster.client.address);
+    eventually(request, DISK_LIMIT, || async {
+        let http::Response { status, body, .. } =
+            http::send(&address, "", request, "").await.map_err(|error| error.to_string())?;
+        if is_expected(status, &body) { Ok(()) } else { Err(format!("{status} {body}")) }
+    })
+    .await;
 }
 
 /// Transfers leadership to this server.

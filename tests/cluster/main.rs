@@ -13,6 +13,8 @@ mod corruption;
 mod cves;
 mod datacenters;
 mod descriptors;
+mod disk;
+mod disk_use;
 mod dns;
 mod durability;
 mod events;

@@ -1,6 +1,7 @@
 //! `kubectl lictor adopt` moves Debian's real Consul, with three servers and node agents, while clients use it.
 
 mod clients;
+pub(crate) mod harm;
 pub(crate) mod setup;
 mod vault;
 
@@ -28,8 +29,8 @@ const STEPS: [&str; 6] = [
 /// From this step on, clients may write to Lictor.
 const FIRST_SWITCHED: usize = 4;
 const KEYS: usize = 100_000;
-/// The most operations that Consul 1.8 takes in a transaction.
-const BATCH: usize = 50;
+/// Consul 1.8 takes 64 operations in a transaction, and curl 100 kB in a line of its configuration.
+const BATCH: usize = 32;
 
 /// The guide, with ACLs and Vault, up to the removal of Consul.
 pub(crate) fn guide_moves_vault_with_acls(Fixture { harness, .. }: &Fixture) -> Outcome {
@@ -125,15 +126,7 @@ pub(crate) fn command_continues_after_every_step(Fixture { harness, .. }: &Fixtu
 pub(crate) fn hundred_thousand_keys_move(Fixture { harness, .. }: &Fixture) -> Outcome {
     let addresses = setup::install(harness, false)?;
 
-    // 102 bytes, in base64.
-    let value = "eHh4".repeat(34);
-    let request = |batch: usize| {
-        let set = |number| json!({"KV": {"Verb": "set", "Key": format!("bulk/{batch}/{number}"), "Value": value}});
-        let body = Value::from_iter((0..BATCH).map(set)).to_string();
-        format!("url = http://{}/v1/txn\nrequest = PUT\nfail\noutput = /dev/null\ndata = {body}\n", addresses.ui)
-    };
-    let requests = harness.write("bulk.curl", &Vec::from_iter((0..KEYS / BATCH).map(request)).join("next\n"))?;
-    harness.run(seconds(300), &["curl", "-sS", "--fail-early", "-K", &requests])?;
+    write_keys(harness, &addresses, KEYS, 102)?;
 
     let clients = Clients::start(harness, &addresses, "size", false)?;
     let output = shell(harness, &format!("{ADOPT} --yes"))?;
@@ -151,6 +144,19 @@ pub(crate) fn hundred_thousand_keys_move(Fixture { harness, .. }: &Fixture) -> O
          and {name:.1} s at the headless name"
     ));
     Ok(())
+}
+
+/// Writes `count` keys under `bulk/`. `bytes` is rounded down to a multiple of three.
+fn write_keys(harness: &Harness, addresses: &Addresses, count: usize, bytes: usize) -> Outcome {
+    let value = "eHh4".repeat(bytes / 3);
+    let request = |batch: usize| {
+        let set = |number| json!({"KV": {"Verb": "set", "Key": format!("bulk/{batch}/{number}"), "Value": value}});
+        let body = Value::from_iter((0..BATCH).map(set)).to_string();
+        format!("url = http://{}/v1/txn\nrequest = PUT\nfail\noutput = /dev/null\ndata = {body}\n", addresses.ui)
+    };
+
+    let requests = harness.write("bulk.curl", &Vec::from_iter((0..count / BATCH).map(request)).join("next\n"))?;
+    harness.run(seconds(300), &["curl", "-sS", "--fail-early", "-K", &requests]).map(drop)
 }
 
 fn kill_at(harness: &Harness, step: &str) -> Outcome {

@@ -10,6 +10,7 @@ const ALONE: &[&str] = &[
     "certificates::",
     "corruption::",
     "descriptors::",
+    "disk_use::",
     "dns::",
     "durability::",
     "failover::",

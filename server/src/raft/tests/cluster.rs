@@ -369,7 +369,12 @@ async fn snapshot_that_does_not_fit_never_stops_raft() {
     let first = snapshot_after_writes(1).await;
 
     node.fs.set_capacity(Some(0));
-    assert_eq!(snapshot_after_writes(3700).await, first);
+    assert_eq!(snapshot_after_writes(1).await, first);
+    // Over an hour of attempts, without the timers' ticks in between.
+    for _ in 0..750 {
+        tokio::time::advance(Duration::from_secs(5)).await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
     assert_eq!(*node.consensus.fatal().borrow(), None);
 
     node.fs.set_capacity(None);

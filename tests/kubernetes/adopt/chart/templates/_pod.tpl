@@ -23,5 +23,6 @@ env:
 volumeMounts:
   - {name: data, mountPath: /consul/data}
   - {name: config, mountPath: /consul/config}
+  - {name: extra-config, mountPath: /consul/extra-config}
 readinessProbe: {exec: {command: [/bin/sh, -c, "cat /consul/data/serf/local.snapshot"]}, periodSeconds: 2}
 {{- end }}

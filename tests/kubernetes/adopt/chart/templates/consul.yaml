@@ -31,10 +31,12 @@ spec:
       labels: { {{- include "labels" . }}, component: server, hasDNS: "true"}
     spec:
       terminationGracePeriodSeconds: 3
-      volumes: [{name: config, configMap: {name: consul-server-config}}]
+      volumes:
+        - {name: config, configMap: {name: consul-server-config}}
+        - {name: extra-config, configMap: {name: consul-server-extra-config}}
       containers:
         - {{- include "container" . | nindent 10 }}
-          command: [/bin/sh, -ec, 'exec /bin/consul agent -server -bootstrap-expect=3 -ui -advertise=$POD_IP -config-dir=/consul/config']
+          command: [/bin/sh, -ec, 'exec /bin/consul agent -server -bootstrap-expect=3 -ui -advertise=$POD_IP -config-dir=/consul/config -config-dir=/consul/extra-config']
           ports:
             - {name: http, containerPort: 8500}
             - {name: dns-tcp, containerPort: 8600}
@@ -56,10 +58,10 @@ spec:
       labels: { {{- include "labels" . }}, component: client, hasDNS: "true"}
     spec:
       terminationGracePeriodSeconds: 10
-      volumes: [{name: data, emptyDir: {}}, {name: config, configMap: {name: consul-client-config}}]
+      volumes: [{name: data, emptyDir: {}}, {name: extra-config, emptyDir: {}}, {name: config, configMap: {name: consul-client-config}}]
       containers:
         - {{- include "container" . | nindent 10 }}
-          command: [/bin/sh, -ec, 'exec /bin/consul agent -node=$NODE -advertise=$POD_IP -config-dir=/consul/config']
+          command: [/bin/sh, -ec, 'exec /bin/consul agent -node=$NODE -advertise=$POD_IP -config-dir=/consul/config -config-dir=/consul/extra-config']
           ports:
             - {name: http, containerPort: 8500, hostPort: 8500}
             - {name: dns-tcp, containerPort: 8600}
@@ -99,3 +101,11 @@ spec:
   ports:
     - {name: dns-tcp, port: 53, targetPort: dns-tcp}
     - {name: dns-udp, port: 53, targetPort: dns-udp, protocol: UDP}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: consul-server-extra-config
+  labels: { {{- include "labels" . }} }
+data:
+  extra-from-values.json: {{ default "{}" .Values.server.extraConfig | quote }}
