@@ -10,7 +10,7 @@ use std::process::Command;
 use lictor_tests::company::Company;
 use lictor_tests::peering::Api;
 use lictor_tests::process::{START_LIMIT, next_address};
-use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0};
+use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0};
 use lictor_tests::{Agent, eventually, http, tools};
 use serde_json::{Value, json};
 
@@ -49,6 +49,19 @@ const FEATURES_OF_0_4_0: [(&str, &str); 10] = [
     ("changes?kind=kv", "/Changes"),
     ("changes?kind=intention", "/Changes"),
 ];
+/// What 0.5.0 adds, like [`DATA`]: the CA's configuration as it was written, and a claimed user in the history.
+const DATA_OF_0_5_0: [(&str, &str, &str); 2] = [
+    (
+        "connect/ca/configuration",
+        r#"{"Provider": "external", "Config": {"leaf_cert_ttl": "4320m"}}"#,
+        "connect/ca/configuration",
+    ),
+    (
+        "acl/policy?applied-by=deployer",
+        r#"{"Name": "readers", "Rules": "operator = \"read\""}"#,
+        "acl/policy/name/readers",
+    ),
+];
 
 #[tokio::test]
 async fn data_of_0_1_0_opens() {
@@ -68,6 +81,11 @@ async fn data_of_0_3_0_opens() {
 #[tokio::test]
 async fn data_of_0_4_0_opens() {
     check(V0_4_0).await;
+}
+
+#[tokio::test]
+async fn data_of_0_5_0_opens() {
+    check(V0_5_0).await;
 }
 
 async fn check(release: Release) {
@@ -110,7 +128,7 @@ async fn write(release: Release, archive: &Path) {
     if has_features_of_0_4_0(release) {
         use_features_of_0_4_0(release, &server, directory.path()).await;
     }
-    for (path, body, _) in DATA {
+    for (path, body, _) in data(release) {
         send(&server, "PUT", path, body).await;
     }
 
@@ -152,6 +170,14 @@ async fn use_features_of_0_4_0(release: Release, server: &Agent, directory: &Pat
     east.ok("PUT /v1/acl/auth-method", json!({"Name": "sso", "Type": "oidc", "Config": config})).await;
 }
 
+fn data(release: Release) -> Vec<(&'static str, &'static str, &'static str)> {
+    if has_features_of_0_5_0(release) { [&DATA[..], &DATA_OF_0_5_0].concat() } else { DATA.into() }
+}
+
+fn has_features_of_0_5_0(release: Release) -> bool {
+    has_features_of_0_4_0(release) && release != V0_4_0
+}
+
 fn has_features_of_0_4_0(release: Release) -> bool {
     ![V0_1_0, V0_2_0, V0_3_0].contains(&release)
 }
@@ -174,7 +200,7 @@ fn tar(directory: &Path, mode: &str, archive: &Path, members: &[&str]) {
 
 async fn read_all(release: Release, server: &Agent) -> Value {
     let mut responses = vec![send(server, "GET", "connect/ca/roots", "").await["TrustDomain"].take()];
-    for (_, _, path) in DATA {
+    for (_, _, path) in data(release) {
         responses.push(send(server, "GET", path, "").await);
     }
 
@@ -183,6 +209,9 @@ async fn read_all(release: Release, server: &Agent) -> Value {
             let response = send(server, "GET", path, "").await;
             responses.push(response.pointer(pointer).unwrap_or_else(|| panic!("{path} lacks {pointer}")).clone());
         }
+    }
+    if has_features_of_0_5_0(release) {
+        responses.push(send(server, "GET", "changes?kind=acl-policy", "").await["Changes"].take());
     }
     responses.into()
 }

@@ -39,6 +39,7 @@ mod operations;
 mod peering;
 mod platforms;
 mod plugin;
+mod pruning;
 mod reports;
 mod routing;
 mod shop;
@@ -54,7 +55,7 @@ mod writes;
 use std::{cell::OnceCell, time::Duration};
 
 use harness::{CLUSTER, Cluster, Harness};
-use lictor_tests::released::{V0_1_0, V0_2_0, V0_3_0, V0_4_0};
+use lictor_tests::released::{V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0};
 use suite::{Phase, phase};
 
 /// State shared by the phases of a suite.
@@ -125,6 +126,7 @@ fn mesh() {
         phase("sidecar-0.2.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_2_0)).needs(V0_2_0),
         phase("sidecar-0.3.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_3_0)).needs(V0_3_0),
         phase("sidecar-0.4.0", 150, |fixture| old_sidecar::talks_with_new_ones(fixture, V0_4_0)).needs(V0_4_0),
+        phase("sidecar-0.5.0", 150, |fixture| old_sidecar::talks_with_new_ones(fixture, V0_5_0)).needs(V0_5_0),
         phase("node-loss", 240, faults::datacenter_survives_node_loss).needs_three_nodes(),
         phase("outage", 420, faults::traffic_outlives_the_control_plane).full_only(),
         UNINSTALL,
@@ -427,6 +429,9 @@ fn adopt() {
         IMAGES,
         NODE,
         phase("consul-image", 300, adopt::setup::build_image),
+        phase("memory", 900, adopt::harm::consul_survives_within_its_memory_limit),
+        phase("advice", 600, adopt::harm::advice_deletes_no_route),
+        phase("override", 600, adopt::harm::overridden_fence_restarts_nothing),
         phase("guide", 1200, adopt::guide_moves_vault_with_acls),
         phase("undo", 2400, adopt::undo_follows_every_step),
         phase("continue", 900, adopt::command_continues_after_every_step),
@@ -450,8 +455,24 @@ fn upgrade_0_1_0() {
 }
 
 #[test]
-#[ignore = "needs root, a cluster and the binary of release 0.4.0: see tests/kubernetes/README.md"]
-fn upgrade_0_4_0() {
-    let install = phase("release", 500, |fixture| upgrade::install(fixture, V0_4_0));
-    suite::run("upgrade_0_4_0", CLUSTER, &[IMAGES, NODE, install, UPGRADE, OLD_BACKUP, UNINSTALL]);
+#[ignore = "needs root, a cluster and the binary of release 0.5.0: see tests/kubernetes/README.md"]
+fn upgrade_0_5_0() {
+    let install = phase("release", 500, |fixture| upgrade::install(fixture, V0_5_0));
+    suite::run("upgrade_0_5_0", CLUSTER, &[IMAGES, NODE, install, UPGRADE, OLD_BACKUP, UNINSTALL]);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and the binary of release 0.5.0: see tests/kubernetes/README.md"]
+fn pruning() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("argo", 2400, pruning::argo::install),
+        phase("control", 600, pruning::release_loses_its_keys_and_volume),
+        phase("upgraded", 600, pruning::upgrade_protects_an_existing_datacenter),
+        phase("label", 600, |fixture| pruning::new_datacenter_survives(fixture, "label")),
+        phase("annotation", 600, |fixture| pruning::new_datacenter_survives(fixture, "annotation")),
+        phase("definitions", 600, pruning::definitions_and_the_charts_datacenter_stay),
+    ];
+    suite::run("pruning", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }

@@ -94,7 +94,7 @@ pub(crate) fn follow_the_guide(fixture: &Fixture) -> Outcome {
 }
 
 /// Installs the release's CRDs and chart, as the repository's history has them.
-fn install_chart(harness: &Harness, release: Release, helm_flags: &[&str]) -> Outcome {
+pub(crate) fn install_chart(harness: &Harness, release: Release, helm_flags: &[&str]) -> Outcome {
     let image = images::load_release(harness, release)?;
     let (archive, scratch) = (harness.scratch("release.tar")?, harness.scratch("")?);
     let mut export = Command::new("git");
@@ -116,9 +116,17 @@ fn start_workloads(fixture: &Fixture) -> Outcome {
     mesh::wait_for_call(&fixture.harness, seconds(60))
 }
 
-fn upgrade_crds(harness: &Harness) -> Outcome {
+pub(crate) fn upgrade_crds(harness: &Harness) -> Outcome {
     let crds = repository().join("crds").display().to_string();
     harness.kubectl(&["apply", "--server-side", "--force-conflicts", "-f", &crds]).map(drop)
+}
+
+pub(crate) fn upgrade_operator(harness: &Harness) -> Outcome {
+    let chart = repository().join("charts/lictor").display().to_string();
+    let image = LictorImage::from_env()?.helm_values()?;
+
+    let upgrade = ["helm", "upgrade", RELEASE, &chart, "-n", SYSTEM, "--reuse-values", "--wait", "--set", &image];
+    harness.run(seconds(150), &upgrade).map(drop)
 }
 
 /// Returns once every server runs the new image. The mesh CA must stay the same.
@@ -126,9 +134,9 @@ fn upgrade_chart(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     let root = || fixture.get_json("/v1/connect/ca/roots").map(|mut roots| roots["ActiveRootID"].take());
     let before = root()?;
-    let (chart, image) = (repository().join("charts/lictor").display().to_string(), LictorImage::from_env()?);
-    let upgrade = ["helm", "upgrade", RELEASE, &chart, "-n", SYSTEM, "--reuse-values", "--wait", "--set"];
-    harness.run(seconds(150), &[&upgrade[..], &[&image.helm_values()?]].concat())?;
+    upgrade_operator(harness)?;
+
+    let image = LictorImage::from_env()?;
     harness.eventually("three servers with the new image", seconds(300), || {
         let column = "jsonpath={.items[*].spec.containers[0].image}";
         let images = harness.kubectl(&["get", "pods", "-n", SYSTEM, "-l", SERVER_SELECTOR, "-o", column])?;

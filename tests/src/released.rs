@@ -23,6 +23,8 @@ pub const V0_2_0: Release = Release { version: "0.2.0", commit: "db16e002", vari
 pub const V0_3_0: Release = Release { version: "0.3.0", commit: "15059d9e", variable: "LICTOR_BINARY_0_3_0" };
 /// Adds peering, outside issuers, the auth method `oidc` and the history.
 pub const V0_4_0: Release = Release { version: "0.4.0", commit: "806f2001", variable: "LICTOR_BINARY_0_4_0" };
+/// Adds the CA's configuration as it was written, and claimed names and details in the history.
+pub const V0_5_0: Release = Release { version: "0.5.0", commit: "af011de1", variable: "LICTOR_BINARY_0_5_0" };
 
 impl Release {
     /// Whether the path of the binary is set.

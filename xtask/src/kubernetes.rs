@@ -8,7 +8,7 @@ use crate::install;
 use crate::levels::{Context, KUBERNETES, Outcome};
 use crate::libtest::{self, NotRun, Tally};
 use crate::process::{self, run};
-use crate::released::{self, Released, V0_1_0, V0_4_0};
+use crate::released::{self, Released, V0_1_0, V0_5_0};
 use crate::system::{self, Release};
 use crate::workspace::Workspace;
 
@@ -28,11 +28,12 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("wan_gateways", "the same two clusters federate through their mesh gateways").full_only(),
     Suite::new("migration", "the move from consul-k8s, the check's verdicts, zones, node agents").full_only(),
     Suite::new("adopt", "a real Consul without a mesh moves under Vault and other clients, and back").full_only(),
+    Suite::new("pruning", "the real Argo CD prunes no key, volume or CRD").full_only().uses(&[V0_5_0]),
     Suite::new("issuers", "cert-manager and Vault sign the mesh CA under traffic").full_only(),
     Suite::new("ipv6", "a cluster with IPv6 only; cert-manager").full_only(),
     Suite::new("dual_stack", "a dual-stack cluster; Multus").full_only(),
     Suite::new("upgrade_0_1_0", "`helm upgrade` from release 0.1.0").full_only().uses(&[V0_1_0]),
-    Suite::new("upgrade_0_4_0", "`helm upgrade` from release 0.4.0").full_only().uses(&[V0_4_0]),
+    Suite::new("upgrade_0_5_0", "`helm upgrade` from release 0.5.0").full_only().uses(&[V0_5_0]),
 ];
 
 /// The one other test of that file, which is a level of its own.

@@ -49,13 +49,6 @@ pub(crate) const LEVELS: &[Level] = &[
     Level::new(Timed, KUBERNETES, "real clusters: chart, operator, injection, mTLS", kubernetes::test).runs(KUBERNETES),
     Level::new(Timed, "conformance", "the conformance suite of Gateway API, in all profiles", kubernetes::conformance)
         .full_only(),
-    Level::new(
-        Timed,
-        "traffic",
-        "proxies: differential test, soak, h2spec, gRPC interop, and faults across clusters",
-        system::traffic,
-    )
-    .runs("traffic"),
     Level::new(Timed, "histories", "linearizability of real processes under faults", system::histories)
         .runs("histories"),
     Level::new(
@@ -80,6 +73,13 @@ pub(crate) const LEVELS: &[Level] = &[
         .runs("fleet"),
     Level::new(Waiting, "cluster", "real processes on loopback: failover, recovery, overload", system::cluster)
         .runs("cluster"),
+    Level::new(
+        Waiting,
+        "traffic",
+        "proxies: differential test, soak, h2spec, gRPC interop, and faults across clusters",
+        system::traffic,
+    )
+    .runs("traffic"),
 ];
 
 /// A group of checks with one line in the summary.
@@ -304,7 +304,7 @@ mod tests {
     fn names_after_kubernetes_are_suites_first() {
         assert_eq!(parse("kubernetes mesh").unwrap(), ["kubernetes", "mesh"]);
         assert_eq!(parse("mesh kubernetes").unwrap(), ["mesh kubernetes", ""]);
-        assert_eq!(parse("kubernetes upgrade unit").unwrap(), ["kubernetes unit", "upgrade_0_1_0 upgrade_0_4_0"]);
+        assert_eq!(parse("kubernetes upgrade unit").unwrap(), ["kubernetes unit", "upgrade_0_1_0 upgrade_0_5_0"]);
     }
 
     #[test]
