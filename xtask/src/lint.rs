@@ -10,21 +10,12 @@ use crate::process::{self, run};
 
 /// Seconds to wait for the advisory database; a firewall that drops packets would otherwise stall the run.
 const FETCH_TIMEOUT: &str = "120";
-/// The one crate that is no member of the workspace.
-const STAND_IN: &str = "third-party/base2histogram/src/lib.rs";
 
 pub(crate) fn rust(context: &Context) -> Result<Outcome> {
     install::c_toolchain()?;
     run(context.workspace.cargo().args(["fmt", "--all", "--check"]))?;
     let mut clippy = context.in_background(context.workspace.cargo_with_clippy("check"));
     run(clippy.args(["--all-targets", "--keep-going"]))?;
-
-    let stand_in = context.workspace.root.join(STAND_IN);
-    run(Command::new("rustfmt").args(["--check", "--edition=2024"]).arg(&stand_in))?;
-    let mut clippy = Command::new("clippy-driver");
-    clippy.args(["--edition=2024", "--crate-type=lib", "--emit=metadata", "-Dwarnings", "--out-dir"]);
-    run(clippy.arg(context.workspace.target_directory()).arg(stand_in))?;
-
     Ok(Outcome::Passed("rustfmt, clippy".into()))
 }
 

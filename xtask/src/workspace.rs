@@ -34,11 +34,9 @@ impl Workspace {
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         command.current_dir(&self.root);
         command.env("CARGO_TARGET_DIR", self.target_directory()).env("CARGO_TERM_COLOR", "never");
-        // CI compiles each crate once, so incremental state only costs time, unless a developer has left some.
+        // CI compiles each crate once, so incremental state only costs time. Dependencies never have any, so it reuses them.
         if is_ci() {
-            let state = std::fs::read_dir(self.target_directory().join("debug/incremental"));
-            let has_state = state.is_ok_and(|mut crates| crates.next().is_some());
-            command.env("CARGO_PROFILE_TEST_INCREMENTAL", has_state.to_string());
+            command.env("CARGO_INCREMENTAL", "0");
         }
         // `cargo run` sets these. Build scripts that track them would rerun whenever the user calls cargo directly.
         for variable in ["CARGO_MANIFEST_DIR", "CARGO_PKG_NAME", "CARGO_PKG_VERSION", "RUSTC_WORKSPACE_WRAPPER"] {
