@@ -1,5 +1,5 @@
 #!/bin/sh
-# Checks the workspace's crates with clippy. Unlike with `cargo clippy`, rustdoc and other checkouts reuse that work.
+# Checks the workspace's crates with clippy. Unlike after `cargo clippy`, rustdoc can then reuse their metadata.
 set -eu
 
-exec "${0%/*}/rustc-wrapper.sh" clippy-driver "$@" -D warnings
+exec clippy-driver "$@" -D warnings
