@@ -21,6 +21,8 @@ mod federation;
 mod fleet;
 mod forced_upgrade;
 mod gateway;
+mod gitops;
+mod go_program;
 mod guide;
 mod harness;
 mod host_gateway;
@@ -47,6 +49,7 @@ mod suite;
 mod teams;
 mod transparent;
 mod tutorial;
+mod twin;
 mod upgrade;
 mod volume_backup;
 mod workloads;
@@ -468,6 +471,7 @@ fn pruning() {
         IMAGES,
         NODE,
         phase("argo", 2400, pruning::argo::install),
+        phase("health", 600, gitops::argo_shows_every_condition),
         phase("control", 600, pruning::release_loses_its_keys_and_volume),
         phase("upgraded", 600, pruning::upgrade_protects_an_existing_datacenter),
         phase("label", 600, |fixture| pruning::new_datacenter_survives(fixture, "label")),
@@ -475,4 +479,46 @@ fn pruning() {
         phase("definitions", 600, pruning::definitions_and_the_charts_datacenter_stay),
     ];
     suite::run("pruning", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn twin() {
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        phase("chart", 120, twin::chart),
+        phase("start", 400, twin::start),
+        phase("helm-wait", 300, gitops::helm_waits_for_a_datacenter_that_says_why_it_cannot_start).full_only(),
+        phase("seeds", 10_800, twin::mesh_does_as_well),
+    ];
+    suite::run("twin", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and the binary of release 0.5.0: see tests/kubernetes/README.md"]
+fn released_twin() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("chart", 300, twin::released_chart),
+        phase("start", 400, twin::start),
+        phase("seeds", 10_800, twin::finds_the_faults_of_the_release),
+    ];
+    suite::run("released_twin", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn flagger() {
+    use operations::flagger;
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("build", 2400, flagger::install),
+        phase("start", 400, flagger::start),
+        phase("guide", 600, flagger::promotes_a_good_version_and_rolls_back_a_bad_one),
+    ];
+    suite::run("flagger", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }

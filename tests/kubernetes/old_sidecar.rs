@@ -16,7 +16,7 @@ pub(crate) fn talks_with_new_ones(fixture: &Fixture, release: Release) -> Outcom
     let annotations = &[INJECT, ("lictor.dev/upstreams", "quick:9001,spread:9002")];
     let workload = Workload { annotations, ..Workload::injected("old", API) };
     harness.apply(&manifests::list([workload.account(), workload.service(), allow(APPS, "old", CLIENTS)]))?;
-    // The injector leaves a pod alone that already has its sidecar.
+    // The injector retains an image that was changed after it had run.
     let file = harness.write("old.json", &workload.pod().to_string())?;
     let mut pod = harness.kubectl_json(&["create", "--dry-run=server", "-f", &file])?;
     pod["spec"]["initContainers"][0]["image"] = image.as_str().into();

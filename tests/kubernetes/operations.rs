@@ -3,6 +3,7 @@
 //! [`start`] creates it. Every other phase leaves it Ready with three servers, so they run in any order.
 
 mod backup;
+pub(crate) mod flagger;
 mod idle;
 mod install;
 mod lease;

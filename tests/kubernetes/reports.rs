@@ -60,7 +60,7 @@ pub(crate) fn datacenter_without_a_profile_reports_plain_text(fixture: &Fixture)
 
 pub(crate) fn agree_with_real_calls(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
-    let seeds = seeds()?;
+    let seeds = seeds(sized(16, 500))?;
     let (api, _proxy) = ApiServer::start(harness)?;
     plugin::install(harness)?;
 
@@ -87,9 +87,9 @@ pub(crate) fn agree_with_real_calls(fixture: &Fixture) -> Outcome {
     Ok(())
 }
 
-/// `LICTOR_SEEDS=FIRST..END` selects them.
-fn seeds() -> Outcome<Range<u64>> {
-    let Ok(range) = env::var("LICTOR_SEEDS") else { return Ok(0..sized(16, 500)) };
+/// The first `count` seeds, unless `LICTOR_SEEDS=FIRST..END` selects others.
+pub(crate) fn seeds(count: u64) -> Outcome<Range<u64>> {
+    let Ok(range) = env::var("LICTOR_SEEDS") else { return Ok(0..count) };
     let bounds = range.split_once("..").and_then(|(first, end)| Some(first.parse().ok()?..end.parse().ok()?));
 
     bounds.ok_or_else(|| format!("LICTOR_SEEDS is {range:?}, but must be a range such as 7..8"))

@@ -2,20 +2,20 @@
 //!
 //! They start for each action. So Argo CD also forgets which StatefulSet a claim came from, as after any restart.
 
-use std::process::Command;
-
-use lictor_tests::{conda, tools};
+use lictor_tests::conda;
 use serde_json::{Value, json};
 
 use crate::{
     Fixture,
-    harness::{Harness, Outcome, cache, parse},
+    go_program::GoProgram,
+    harness::{Harness, Outcome, cache},
     manifests::{self, SYSTEM},
     seconds,
 };
 
 /// The module of 3.2.12 does not compile.
-const VERSION: &str = "v3.2.11";
+pub(crate) const ARGO_CD: GoProgram =
+    GoProgram { name: "argocd", module: "github.com/argoproj/argo-cd/v3", version: "v3.2.11", package: "./cmd" };
 const REDIS_VERSION: &str = "8.8.0";
 const NAMESPACE: &str = "argocd";
 const API_VERSION: &str = "argoproj.io/v1alpha1";
@@ -28,25 +28,9 @@ pub(super) struct Application<'a> {
     pub(super) tracking: &'a str,
 }
 
-fn binary() -> String {
-    cache().join(format!("tools/argocd-{VERSION}-source/argocd")).display().to_string()
-}
-
-/// Builds Argo CD from its Go module, and installs its CRDs and settings.
+/// Builds Argo CD, and installs its CRDs and settings.
 pub(crate) fn install(Fixture { harness, .. }: &Fixture) -> Outcome {
-    let module = format!("github.com/argoproj/argo-cd/v3@{VERSION}");
-    let mut download = Command::new("go");
-    let output =
-        tools::captured(download.current_dir(cache()).args(["mod", "download", "-json", &module]), seconds(300))?;
-    let source = parse(&output)?["Dir"].as_str().ok_or("go printed no directory")?.to_owned();
-
-    if !std::path::Path::new(&binary()).exists() {
-        let mut build = Command::new("go");
-        build.current_dir(&source).envs([("CGO_ENABLED", "0"), ("GOWORK", "off")]);
-        // Unoptimised and without debug information, because it compiles for longer than it runs.
-        build.args(["build", "-buildvcs=false", "-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-o"]);
-        tools::captured(build.args([&binary(), "./cmd"]), seconds(1800))?;
-    }
+    let source = ARGO_CD.build()?;
 
     for kind in ["application", "appproject"] {
         harness.kubectl(&["apply", "--server-side", "-f", &format!("{source}/manifests/crds/{kind}-crd.yaml")])?;
@@ -127,7 +111,7 @@ impl Application<'_> {
              {commands}",
             scratch = self.harness.scratch("")?.display(),
             redis = redis.display(),
-            argocd = binary(),
+            argocd = ARGO_CD.binary(),
         );
 
         self.harness.run(seconds(180), &["bash", "-ec", &script]).map(drop)

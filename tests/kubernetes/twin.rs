@@ -1,0 +1,263 @@
+//! The suite `twin`: a meshed workload does as well as the same workload without a sidecar.
+//!
+//! ```text
+//! seed ─> workload, neighbours, events ─┬> a meshed namespace ─┬> what starts and serves; failed calls; denied calls
+//!                                       └> a plain namespace ──┘
+//! ```
+
+mod events;
+pub(crate) mod neighbours;
+mod scenario;
+mod side;
+
+use std::{
+    collections::BTreeSet,
+    fmt,
+    ops::{ControlFlow, Range},
+    thread,
+    time::{Duration, Instant},
+};
+
+use lictor_tests::{released::V0_5_0, size::sized};
+use parking_lot::Mutex;
+use serde_json::json;
+
+use self::{events::Event, scenario::Scenario, side::Side};
+use crate::{
+    Fixture,
+    applications::create_datacenter,
+    calls::Tally,
+    fleet::IDLE,
+    harness::{Harness, Outcome},
+    install,
+    manifests::{self, API, Workload},
+    reports::seeds,
+    seconds, upgrade,
+};
+
+/// The namespace of the meshed callers.
+const INSIDE: &str = "inside";
+/// The namespace of the plain caller, and of the service that init containers call.
+const OUTSIDE: &str = "outside";
+/// Each has the namespace of its name. Workloads start in the first, and some are restored beside the second.
+const DATACENTERS: [&str; 2] = ["first", "second"];
+/// The label with the datacenter of a namespace.
+const MEMBER_LABEL: &str = "twin.test/datacenter";
+const CALLER: &str = "web";
+const DENIED_CALLER: &str = "intruder";
+const CALLS_PER_SECOND: u32 = 10;
+/// How exactly polling shows when a pod has become ready.
+const POLLING_ERROR: Duration = seconds(5);
+const FULL_SEEDS: u64 = 50;
+/// A seed mostly waits for pods.
+const CONCURRENT_SEEDS: usize = 3;
+
+/// Something that works only without the mesh.
+struct Fault {
+    /// `None` for the workload's start.
+    event: Option<Event>,
+    evidence: String,
+}
+
+pub(crate) fn chart(fixture: &Fixture) -> Outcome {
+    install::chart_with(fixture, &["--set", "replicas=1"])
+}
+
+pub(crate) fn released_chart(Fixture { harness, .. }: &Fixture) -> Outcome {
+    let values = format!("replicas=1,cni.enabled=true,cni.namespace={}", install::CNI_NAMESPACE);
+    upgrade::install_chart(harness, V0_5_0, &["--set", &values])
+}
+
+/// Starts the datacenters and the callers, which all seeds share.
+pub(crate) fn start(Fixture { harness, .. }: &Fixture) -> Outcome {
+    for (name, redirect) in DATACENTERS.into_iter().zip(["CNI", "InitContainer"]) {
+        let inject = json!({"namespaceSelector": {"matchLabels": {MEMBER_LABEL: name}}, "redirect": redirect});
+        harness.apply(&manifests::namespace(name))?;
+        create_datacenter(harness, name, name, json!({"profile": "Kubernetes", "inject": inject}))?;
+    }
+
+    let mut objects = vec![side::namespace(INSIDE, Some(DATACENTERS[0])), side::namespace(OUTSIDE, None)];
+    for (namespace, name) in [(INSIDE, CALLER), (INSIDE, DENIED_CALLER), (OUTSIDE, CALLER)] {
+        let caller = Workload { namespace, ..Workload::transparent(name, IDLE).pure_client() };
+        objects.extend([caller.account(), caller.deployment(1)]);
+    }
+    let vault = Workload { namespace: OUTSIDE, ..Workload::transparent("vault", API) };
+    objects.extend([vault.account(), vault.service(), vault.deployment(1)]);
+    harness.apply(&manifests::list(objects))?;
+
+    neighbours::install(harness)?;
+    [INSIDE, OUTSIDE].iter().try_for_each(|namespace| harness.wait_for_rollouts(namespace, &["deployment"]))
+}
+
+pub(crate) fn mesh_does_as_well(Fixture { harness, .. }: &Fixture) -> Outcome {
+    let _webhook = neighbours::start_webhook(harness)?;
+    let seeds = seeds(sized(1, FULL_SEEDS))?;
+
+    let mut failed = Vec::new();
+    run_all(harness, seeds.clone(), |seed, result| {
+        failed.push(format!("seed {seed}: {}", result.map_or_else(|error| error, |fault| fault.to_string())));
+        ControlFlow::Continue(())
+    });
+    if !failed.is_empty() {
+        return Err(failed.join("\n\n"));
+    }
+
+    harness.log(&format!("summary: the twins of seeds {seeds:?} agree"));
+    Ok(())
+}
+
+/// The control: the same seeds find faults of four kinds in release 0.5.0.
+pub(crate) fn finds_the_faults_of_the_release(Fixture { harness, .. }: &Fixture) -> Outcome {
+    let _webhook = neighbours::start_webhook(harness)?;
+    let mut missing = BTreeSet::from(["identity", "shutdown", "reinjection", "resources"]);
+
+    run_all(harness, seeds(FULL_SEEDS)?, |seed, result| {
+        if let Some(kind) = result.ok().and_then(|fault| fault.kind())
+            && missing.remove(kind)
+        {
+            harness.log(&format!("summary: seed {seed} finds a fault of {kind} in 0.5.0"));
+        }
+        if missing.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+
+    if missing.is_empty() { Ok(()) } else { Err(format!("no seed has found a fault of {missing:?}")) }
+}
+
+/// Passes each seed that does not succeed to `report`, until that breaks.
+fn run_all(harness: &Harness, seeds: Range<u64>, report: impl FnMut(u64, Outcome<Fault>) -> ControlFlow<()> + Send) {
+    let remaining = Mutex::new(seeds);
+    let report = Mutex::new(report);
+    let next = || remaining.lock().next();
+
+    let work = || {
+        while let Some(seed) = next() {
+            if let Some(result) = run(harness, seed).transpose()
+                && report.lock()(seed, result).is_break()
+            {
+                *remaining.lock() = Range::default();
+            }
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..CONCURRENT_SEEDS {
+            scope.spawn(work);
+        }
+    });
+}
+
+/// Returns the first fault of a seed. An error means that the test or the plain twin has failed.
+fn run(harness: &Harness, seed: u64) -> Outcome<Option<Fault>> {
+    let scenario = Scenario::generate(seed);
+    harness.log(&format!("seed {seed}: {scenario:?}"));
+    let twins = [
+        Side::new(harness, &scenario, format!("meshed-{seed}"), Some(DATACENTERS[0]))?,
+        Side::new(harness, &scenario, format!("plain-{seed}"), None)?,
+    ];
+
+    let result = first_fault(&twins, &scenario);
+    match &result {
+        Ok(None) => harness.log(&format!("seed {seed}: the twins agree")),
+        Ok(Some(fault)) => harness.log(&format!("seed {seed}: {fault}")),
+        Err(error) => harness.log(&format!("seed {seed}: ERROR: {error}")),
+    }
+
+    twins.iter().try_for_each(Side::delete)?;
+    result
+}
+
+fn first_fault(twins: &[Side<'_>; 2], scenario: &Scenario) -> Outcome<Option<Fault>> {
+    let [meshed, plain] = on_both(twins, Side::start);
+    plain?;
+    if let Err(evidence) = meshed {
+        return Ok(Some(Fault { event: None, evidence }));
+    }
+
+    for event in &scenario.events {
+        if let Some(evidence) = compare(twins, *event)? {
+            return Ok(Some(Fault { event: Some(*event), evidence }));
+        }
+    }
+    Ok(None)
+}
+
+/// Applies `event` to both twins under steady calls. Returns how the meshed one does worse, if it does.
+fn compare(twins: &[Side<'_>; 2], event: Event) -> Outcome<Option<String>> {
+    let [meshed, plain] = twins;
+    let harness = meshed.harness;
+    let intruder = harness.process_of(INSIDE, DENIED_CALLER)?;
+
+    let mut loads = Vec::new();
+    for (name, caller, side) in
+        [("meshed", &meshed.caller, meshed), ("plain", &plain.caller, plain), ("denied", &intruder, meshed)]
+    {
+        let load =
+            harness.start_load(&format!("{}-{name}", side.namespace), caller, &side.url(), CALLS_PER_SECOND, 1)?;
+        load.wait_for(harness, 1)?;
+        loads.push(load);
+    }
+
+    let [in_mesh, in_plain] = on_both(twins, |side| {
+        event.apply(side)?;
+        let ready = Instant::now();
+        side.wait_until_it_serves().map(|()| ready)
+    });
+    let tallies = loads.into_iter().map(|load| Tally::parse(&load.stop(harness)?)).collect::<Outcome<Vec<_>>>()?;
+    let plain_ready = in_plain.map_err(|error| format!("{event:?} fails without the mesh: {error}"))?;
+
+    let (meshed_calls, plain_calls, denied_calls) = (&tallies[0], &tallies[1], &tallies[2]);
+    harness.log(&format!("{event:?}: {}: {meshed_calls}; plain: {plain_calls}", meshed.namespace));
+    if denied_calls.count("") > 0 {
+        return Ok(Some(format!("the denied caller was served: {:?}", denied_calls.responses)));
+    }
+
+    let meshed_ready = match in_mesh {
+        Ok(ready) => ready,
+        Err(evidence) => return Ok(Some(evidence)),
+    };
+
+    // An outage of both twins lasts until a new pod is ready, and a meshed pod first starts its sidecar.
+    let lag = meshed_ready.saturating_duration_since(plain_ready) + POLLING_ERROR;
+    let [meshed_failures, plain_failures] =
+        [meshed_calls, plain_calls].map(|calls| calls.failures.iter().map(|(count, _)| count).sum::<usize>());
+    // A plain client tries the next address of a headless Service, but its sidecar has accepted the first.
+    let dials_a_closed_port = event == Event::Resize && meshed.scenario.service_type == "headless";
+    let margin =
+        if plain_failures == 0 && !dials_a_closed_port { 0 } else { (lag * CALLS_PER_SECOND).as_secs() as usize };
+    if meshed_failures > plain_failures + margin {
+        return Ok(Some(format!("more calls failed in the mesh: {meshed_calls}")));
+    }
+    Ok(None)
+}
+
+fn on_both<'a, T: Send>(twins: &[Side<'a>; 2], step: impl Fn(&Side<'a>) -> Outcome<T> + Sync) -> [Outcome<T>; 2] {
+    thread::scope(|scope| {
+        let running = twins.each_ref().map(|side| scope.spawn(|| step(side)));
+        running.map(|thread| thread.join().expect("a step does not panic"))
+    })
+}
+
+impl Fault {
+    /// Which of the release's known kinds of fault it is.
+    fn kind(&self) -> Option<&'static str> {
+        let shows = |symptom: &str| self.evidence.contains(symptom);
+
+        Some(match self.event {
+            Some(Event::Canary | Event::BlueGreen) if shows("denied caller") || shows("the new pods to serve") => {
+                "identity"
+            }
+            Some(Event::Rollout | Event::Eviction | Event::Resize) if shows("requests failed") => "shutdown",
+            Some(Event::DebugCopy | Event::Restore { .. }) if shows("the copy got") || shows("Init:") => "reinjection",
+            None if shows("per Container") => "resources",
+            _ => return None,
+        })
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.event {
+            Some(event) => write!(out, "FAULT in {event:?}: {}", self.evidence),
+            None => write!(out, "FAULT at the start: {}", self.evidence),
+        }
+    }
+}
