@@ -51,6 +51,8 @@ const HEADS_BUFFERED: usize = 2;
 const HTTP2: &[u8; 3] = b"PRI";
 /// Requests at once on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
+/// The most HTTP/2 streams that a client may cancel before they are accepted, as happens while the server is paused.
+const PENDING_RESETS_MAX: usize = 1024;
 /// HTTP/2 keepalive interval. A client with a watch may be silent for hours.
 const PING_AFTER: Duration = Duration::from_secs(60);
 /// Grace period for in-flight requests on shutdown.
@@ -292,6 +294,7 @@ pub(crate) async fn connection(stream: Stream, client: Client, handler: Answers,
                 .timer(TokioTimer::new())
                 .keep_alive_interval(PING_AFTER)
                 .max_concurrent_streams(STREAMS_MAX)
+                .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
                 .max_header_list_size(u32::try_from(buffer).unwrap_or(u32::MAX));
             // Box the rare HTTP/2 path, to keep the future of a long-lived connection small.
             Box::pin(async {

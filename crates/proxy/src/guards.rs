@@ -198,9 +198,10 @@ impl Backends for Loopback {
         let hop = if is_grpc { Hop::Http2 } else { Hop::Http1 };
         Box::pin(async move {
             let Self { address, timeout, pool, tasks } = &*self;
+            let client = &Arc::clone(&exchange.client);
             let connect = |pool: Arc<Pool>| {
                 let dial = Box::pin(async { socket::dial(*address, *timeout).await.map(Into::into) });
-                Box::pin(async move { pool.connect(hop, dial, tasks).await.map_err(|_| Failure::Connect) }) as _
+                Box::pin(async move { pool.connect(hop, client, dial, tasks).await.map_err(|_| Failure::Connect) }) as _
             };
             pool.respond(exchange, None, body, hop, false, &connect).await
         })

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use lictor_agent_core::proxy::plans::PlanWatcher;
-use lictor_peering::mesh::PeerTargets;
+use lictor_agent_core::proxy::plans::{PlanExtension, PlanWatcher};
 use lictor_proxy_config::guards::{GuardedPlan, Guards};
 use lictor_proxy_config::{ChecksPlan, InboundPlan, TransparentPlan, UpstreamPlan};
 use lictor_rpc::SharedDatacenter;
@@ -48,15 +47,17 @@ pub trait PlanSource: Send + Sync {
         publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
     ) -> Boxed<'a, ()>;
 
-    /// Like [`Self::upstream`], with what the targets at peers need. Without that, calls to them fail.
+    /// Like [`Self::upstream`], with the plan's extension. Without it, calls to peers fail.
     #[doc(hidden)]
     fn peered_upstream<'a>(
         &'a self,
         proxy: NodeService,
         upstream: Upstream,
-        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PlanExtension) + Send),
     ) -> Boxed<'a, ()> {
-        Box::pin(async move { self.upstream(proxy, upstream, &mut |plan| publish(plan, PeerTargets::new())).await })
+        Box::pin(
+            async move { self.upstream(proxy, upstream, &mut |plan| publish(plan, PlanExtension::default())).await },
+        )
     }
 
     /// Where the proxy learns which peers may call it. By default none may.
@@ -99,7 +100,7 @@ impl PlanSource for PlanWatcher {
         &'a self,
         proxy: NodeService,
         upstream: Upstream,
-        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PlanExtension) + Send),
     ) -> Boxed<'a, ()> {
         Box::pin(PlanWatcher::peered_upstream(self, proxy, upstream, publish))
     }

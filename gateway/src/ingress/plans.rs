@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lictor_peering::mesh::PeerTargets;
+use lictor_agent_core::proxy::plans::PlanExtension;
 use lictor_proxy::PlanSource;
 use lictor_proxy_config::guards::GuardedPlan;
 use lictor_proxy_config::{ChecksPlan, InboundPlan, TransparentPlan, UpstreamPlan};
@@ -76,7 +76,7 @@ impl PlanSource for ConfiguredPlans {
         &'a self,
         proxy: NodeService,
         upstream: Upstream,
-        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PlanExtension) + Send),
     ) -> Boxed<'a, ()> {
         Box::pin(async move {
             let (mut configs, name) = (self.configs.clone(), upstream.destination_name.to_ascii_lowercase());

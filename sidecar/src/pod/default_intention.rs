@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use lictor_agent_core::Agent;
-use lictor_agent_core::proxy::plans::PlanWatcher;
+use lictor_agent_core::proxy::plans::{PlanExtension, PlanWatcher};
 use lictor_config::Config;
-use lictor_peering::mesh::PeerTargets;
 use lictor_proxy::PlanSource;
 use lictor_proxy_config::guards::GuardedPlan;
 use lictor_proxy_config::{ChecksPlan, InboundPlan, TransparentPlan, UpstreamPlan};
@@ -87,7 +86,7 @@ impl PlanSource for Plans {
         &'a self,
         proxy: NodeService,
         upstream: Upstream,
-        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PlanExtension) + Send),
     ) -> Boxed<'a, ()> {
         Box::pin(self.watcher.peered_upstream(proxy, upstream, publish))
     }

@@ -7,6 +7,7 @@
 //! - Intentions that were filtered by ACLs are never published, because the missing entry may be a denial.
 
 mod checks;
+mod extension;
 mod peers;
 mod transparent;
 
@@ -17,7 +18,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
-use lictor_peering::mesh::{PeerTarget, PeerTargets};
+use lictor_peering::mesh::PeerTarget;
 use lictor_proxy_config::guards::{GuardedPlan, Guards, Traffic, has_short_client_cert};
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
@@ -28,6 +29,8 @@ use lictor_types::{NodeService, Query, Selection, ServiceName};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+#[doc(hidden)]
+pub use self::extension::{ExtendedPlan, PlanExtension};
 use super::state::{ProxyState, about, of_mesh_entry};
 use super::subscription::{Detail, Subscription, WatchSpec, WatchSpecs};
 use super::watcher::watch_query;
@@ -117,13 +120,13 @@ impl PlanWatcher {
         self.peered_upstream(proxy, upstream, &mut |plan, _| publish(plan)).await;
     }
 
-    /// Like [`Self::upstream`], with what the targets at peers need.
+    /// Like [`Self::upstream`], with the plan's extension.
     #[doc(hidden)]
     pub async fn peered_upstream(
         &self,
         mut proxy: NodeService,
         upstream: Upstream,
-        publish: &mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+        publish: &mut (dyn FnMut(UpstreamPlan, PlanExtension) + Send),
     ) {
         let (here, topic) = (self.datacenter.as_str(), Subscription::Chain(0));
         let (name, is_query) = (upstream.destination_name.clone(), upstream.is_query());
@@ -158,10 +161,12 @@ impl PlanWatcher {
             let of_peer = upstream.as_ref().and_then(|upstream| peers::direct_plan(state, &proxy, upstream));
             let of_chain =
                 || Some(peers::chain_plan(state, &proxy, here, state.upstream(&topic, upstream?, here, trust_domain)?));
-            if let Some((mut plan, mut peers)) = of_peer.or_else(of_chain) {
+            if let Some((mut plan, mut extension)) = of_peer.or_else(of_chain) {
                 if is_filtered {
                     // The proxy may be another process, and a released plan can gain no field. No target has this key.
-                    peers.insert(String::new(), PeerTarget { missing: Some(FILTERED.into()), ..PeerTarget::default() });
+                    extension
+                        .peers
+                        .insert(String::new(), PeerTarget { missing: Some(FILTERED.into()), ..PeerTarget::default() });
                 }
                 if let Some(reason) = Guards::of(&proxy).denial(Traffic::Outbound) {
                     tracing::error!(upstream = name, reason, "denying all calls to the upstream");
@@ -170,7 +175,7 @@ impl PlanWatcher {
                         .flat_map(|it| &mut it.targets)
                         .for_each(|it| it.endpoints = Some(Vec::new()));
                 }
-                publish(plan, peers);
+                publish(plan, extension);
             }
         };
         self.follow(&name, Detail::Endpoints, &specs, &mut changed).await;

@@ -10,8 +10,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use axum::response::IntoResponse;
 use data_encoding::HEXLOWER;
-use lictor_agent_core::proxy::plans::PlanWatcher;
-use lictor_peering::mesh::PeerTargets;
+use lictor_agent_core::proxy::plans::{ExtendedPlan, PlanWatcher};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, ExtendedQuery};
 use lictor_runtime::transport::Boxed;
@@ -48,13 +47,7 @@ pub(crate) async fn upstream(caller: Caller, JsonBody(body): JsonBody) -> Handle
         return Err(HttpError::bad_request("Proxy.Upstreams must have exactly one upstream"));
     };
     let (watcher, latest, upstream) = (watcher(&caller), Latest::default(), upstream.clone());
-    let mut publish = |plan, peers: PeerTargets| {
-        let mut plan = json!(plan);
-        if !peers.is_empty() {
-            plan["peers"] = json!(peers);
-        }
-        publish(&latest, &plan);
-    };
+    let mut publish = |plan, extension| publish(&latest, &ExtendedPlan::new(plan, extension));
     let watching = watcher.peered_upstream(proxy, upstream, &mut publish);
     respond(&caller, &service, &latest, Box::pin(watching)).await
 }

@@ -14,9 +14,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::frame_headers::FrameHeaders;
 use super::http2_body::Arrivals;
+use super::window::SettingsAck;
 
 /// The most bytes that wait: two TLS records.
 const BATCH_MAX: usize = 32 * 1024;
+/// The same while h2 must write before it reads again. Two ends that both waited for their sockets would never read.
+const URGENT_MAX: usize = 256 * 1024;
 /// Larger writes are not copied.
 const COPIED_MAX: usize = 8 * 1024;
 /// The frames that no body has taken, after which reading pauses so that new streams get their bodies. h2 would read a
@@ -31,6 +34,7 @@ struct State<S> {
     waiting: Vec<u8>,
     needs_flush: bool,
     received: FrameHeaders,
+    ack: SettingsAck,
     arrivals: Arrivals,
     /// The frames since the last pause that no body has taken.
     unclaimed: usize,
@@ -40,7 +44,15 @@ impl<S: AsyncWrite + Unpin> Batch<S> {
     /// Two handles: one for the connection, and one to drive it. The peer's frames begin after `preface` bytes.
     pub(super) fn pair(stream: S, preface: usize, arrivals: Arrivals) -> (Self, Self) {
         let received = FrameHeaders::after(preface);
-        let state = State { stream, waiting: Vec::new(), needs_flush: false, received, arrivals, unclaimed: 0 };
+        let state = State {
+            stream,
+            waiting: Vec::new(),
+            needs_flush: false,
+            received,
+            ack: SettingsAck::default(),
+            arrivals,
+            unclaimed: 0,
+        };
 
         let state = Arc::new(Mutex::new(state));
         (Self(Arc::clone(&state)), Self(state))
@@ -91,7 +103,18 @@ impl<S: AsyncWrite + Unpin> State<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Batch<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let State { stream, received, arrivals, unclaimed, .. } = &mut *self.0.lock();
+        let State { stream, received, ack, arrivals, unclaimed, .. } = &mut *self.0.lock();
+        arrivals.window().set_urgent(false);
+        if ack.is_overdue() && received.is_between_frames() {
+            ack.poll_due(cx);
+        }
+        if ack.read(space) {
+            return Poll::Ready(Ok(()));
+        }
+        if ack.take_applied() {
+            arrivals.reopen_windows();
+        }
+
         *unclaimed = unclaimed.saturating_sub(arrivals.collect());
         if *unclaimed >= UNCLAIMED_MAX {
             *unclaimed = 0;
@@ -100,8 +123,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for Batch<S> {
         }
 
         let before = space.filled().len();
-        ready!(Pin::new(stream).poll_read(cx, space))?;
-        received.follow(&mut space.filled_mut()[before..], |_| *unclaimed += 1);
+        if Pin::new(stream).poll_read(cx, space)?.is_pending() {
+            let has_ack = received.is_between_frames() && ack.poll_due(cx) && ack.read(space);
+            return if has_ack { Poll::Ready(Ok(())) } else { Poll::Pending };
+        }
+
+        received.follow(&mut space.filled_mut()[before..], |frame| {
+            *unclaimed += 1;
+            ack.inspect(frame, arrivals.window());
+        });
         Poll::Ready(Ok(()))
     }
 }
@@ -118,12 +148,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Batch<S> {
     ) -> Poll<io::Result<usize>> {
         let (mut state, length) = (self.0.lock(), parts.iter().map(|part| part.len()).sum());
         state.needs_flush = true;
-        if length > COPIED_MAX || state.waiting.len() + length > BATCH_MAX {
+
+        let is_urgent = state.arrivals.window().is_urgent() && state.waiting.len() + length <= URGENT_MAX;
+        if !is_urgent && (length > COPIED_MAX || state.waiting.len() + length > BATCH_MAX) {
             ready!(state.poll_drain(cx))?;
+            if length > COPIED_MAX {
+                return Pin::new(&mut state.stream).poll_write_vectored(cx, parts);
+            }
         }
-        if length > COPIED_MAX {
-            return Pin::new(&mut state.stream).poll_write_vectored(cx, parts);
-        }
+
         state.waiting.reserve(length);
         parts.iter().for_each(|part| state.waiting.extend_from_slice(part));
         Poll::Ready(Ok(length))

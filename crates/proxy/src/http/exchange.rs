@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::failure::Failure;
 use super::http1::expects_continue;
-use super::message;
+use super::message::{self, GRPC_SERVER_ERRORS};
 use super::pool::PrivatePools;
 use super::response::HeaderAction;
 use super::server::{ClientLimits, Tunnel};
@@ -149,7 +149,7 @@ pub(crate) struct Outcome {
     /// The time until the upstream's response head.
     pub(crate) upstream_time: Option<Duration>,
     pub(super) is_complete: bool,
-    pub(super) request_ended: Option<Instant>,
+    pub(crate) request_ended: Option<Instant>,
     /// When bytes last moved. Tracked only for an idle or stall timeout.
     last_active: Option<Instant>,
     edge: Option<Arc<EdgeMetrics>>,
@@ -170,8 +170,6 @@ impl Outcome {
 
     /// How a finished request counts. What the client itself got wrong is no failure of the service.
     fn result(&self, is_inbound: bool) -> CallResult {
-        /// `UNKNOWN`, `DEADLINE_EXCEEDED`, `UNIMPLEMENTED`, `INTERNAL`, `UNAVAILABLE` and `DATA_LOSS`.
-        const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
         let has_failed = match self.failure {
             Some(failure) if failure.is_denial() => return CallResult::Denied,
             None | Some(Failure::Cancelled) => {
@@ -272,6 +270,13 @@ impl Exchange {
             if let Some(before) = outcome.edge.replace(Arc::clone(edge)) {
                 before.requests().moved();
             }
+        }
+    }
+
+    /// Counts that the request's failure has ejected its instance.
+    pub(crate) fn count_ejection(&self, reason: &'static str) {
+        if let Some(edge) = &self.outcome().edge {
+            edge.requests().ejected(reason);
         }
     }
 

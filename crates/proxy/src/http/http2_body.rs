@@ -16,10 +16,14 @@ use hyper::header::CONTENT_LENGTH;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::window::{Pace, Window};
+
 /// Frames below this size are copied together.
 pub(super) const SMALL_FRAME: usize = 4 * 1024;
 /// The size up to which they are joined: HTTP/2's default frame size.
 pub(super) const JOINED_MAX: usize = 16 * 1024;
+/// A body that has yielded less needs no [`Pace`].
+const BULK_BODY: usize = 16 * 1024;
 
 pub(super) struct Http2Body {
     queue: Arc<Mutex<Queue>>,
@@ -32,7 +36,15 @@ pub(super) struct Http2Body {
 
 /// The bodies of one connection for which h2 has frames. The connection's task collects them between two reads.
 #[derive(Clone, Default)]
-pub(super) struct Arrivals(Arc<Mutex<Vec<Weak<Mutex<Queue>>>>>);
+pub(super) struct Arrivals(Arc<Bodies>);
+
+#[derive(Default)]
+struct Bodies {
+    woken: Mutex<Vec<Weak<Mutex<Queue>>>>,
+    /// Those that were incomplete when they began.
+    open: Mutex<Vec<Weak<Mutex<Queue>>>>,
+    window: Window,
+}
 
 struct Queue {
     stream: RecvStream,
@@ -45,6 +57,9 @@ struct Queue {
     completion: Option<oneshot::Sender<()>>,
     discards_on_reset: bool,
     notifier: Arc<Notifier>,
+    /// The bytes that the reader has taken, until it has a `pace`.
+    taken: usize,
+    pace: Option<Box<Pace>>,
 }
 
 /// What h2 wakes when a body has a frame. h2 holds its own lock then, so this must not lock the queue.
@@ -68,7 +83,17 @@ impl Http2Body {
         let queue = Arc::new_cyclic(|queue| {
             let notifier = Notifier { queue: queue.clone(), arrivals: arrivals.clone(), reader: Mutex::default() };
             let (chunks, tail, notifier) = (VecDeque::new(), BytesMut::new(), Arc::new(notifier));
-            Mutex::new(Queue { stream, chunks, tail, end: None, completion, discards_on_reset: false, notifier })
+            Mutex::new(Queue {
+                stream,
+                chunks,
+                tail,
+                end: None,
+                completion,
+                discards_on_reset: false,
+                notifier,
+                taken: 0,
+                pace: None,
+            })
         });
 
         if is_empty {
@@ -77,11 +102,14 @@ impl Http2Body {
         }
 
         queue.lock().fill();
+        if queue.lock().end.is_none() {
+            arrivals.add_open(&queue);
+        }
         Self { queue, remaining: length, hides_end: true }
     }
 
-    /// Makes a reset before the end discard the unread data. A cancelled upload would otherwise hold the connection's
-    /// window for as long as its server does not read.
+    /// Makes a reset before the end discard the unread data. A cancelled upload would otherwise hold its
+    /// memory for as long as its server does not read.
     pub(super) fn discarding_on_reset(self) -> Self {
         self.queue.lock().discards_on_reset = true;
         self
@@ -127,10 +155,41 @@ impl Http2Body {
 }
 
 impl Arrivals {
+    pub(super) fn window(&self) -> &Window {
+        &self.0.window
+    }
+
+    /// See [`Window::review`].
+    pub(super) fn review_window(&self, cx: &Context<'_>, resize: impl FnOnce(u32) -> Result<(), h2::Error>) {
+        // Each body has a handle, besides about two of the connection itself.
+        self.0.window.review(Arc::strong_count(&self.0).saturating_sub(2), cx, resize);
+    }
+
+    /// Sends the window updates that h2 has deferred as too small. After narrowing, no data would come to cause them.
+    pub(super) fn reopen_windows(&self) {
+        let open = self.0.open.lock().clone();
+
+        for queue in open.iter().filter_map(Weak::upgrade) {
+            // Releasing nothing cannot fail.
+            let _ = queue.lock().stream.flow_control().release_capacity(0);
+        }
+    }
+
+    fn add_open(&self, queue: &Arc<Mutex<Queue>>) {
+        let mut open = self.0.open.lock();
+        if open.len() == open.capacity() {
+            open.retain(|queue| queue.strong_count() > 0);
+            // So that the next pass is as many bodies away.
+            let remaining = open.len();
+            open.reserve(remaining);
+        }
+        open.push(Arc::downgrade(queue));
+    }
+
     /// Moves the frames from h2 to their bodies, and returns how many there were.
     pub(super) fn collect(&self) -> usize {
         // The list must not stay locked during a fill, because h2 locks it while it holds its own lock.
-        let next = || self.0.lock().pop();
+        let next = || self.0.woken.lock().pop();
 
         let mut frames = 0;
         while let Some(queue) = next() {
@@ -142,7 +201,7 @@ impl Arrivals {
 
 impl Wake for Notifier {
     fn wake(self: Arc<Self>) {
-        self.arrivals.0.lock().push(self.queue.clone());
+        self.arrivals.0.woken.lock().push(self.queue.clone());
 
         let reader = self.reader.lock().take();
         if let Some(reader) = reader {
@@ -175,6 +234,8 @@ impl Queue {
     }
 
     fn push(&mut self, data: Bytes) {
+        self.notifier.arrivals.window().hold(data.len());
+
         // Even a lone one is copied, because it would keep h2's whole read buffer alive.
         let is_small = data.len() < SMALL_FRAME;
         if !self.tail.is_empty() && (!is_small || self.tail.len() + data.len() > JOINED_MAX) {
@@ -195,7 +256,21 @@ impl Queue {
         }
         // Fails only if the stream has ended, and needs no window.
         let _ = self.stream.flow_control().release_capacity(data.len());
+        self.count_taken(data.len());
         Some(data)
+    }
+
+    fn count_taken(&mut self, bytes: usize) {
+        let arrivals = &self.notifier.arrivals;
+        arrivals.window().release(bytes);
+
+        if let Some(pace) = &mut self.pace {
+            return pace.add(bytes, arrivals.window());
+        }
+        self.taken += bytes;
+        if self.taken >= BULK_BODY {
+            self.pace = Some(Box::new(Pace::new(arrivals.window())));
+        }
     }
 
     fn finish(&mut self, end: Result<Option<HeaderMap>, h2::Error>) {
@@ -218,6 +293,7 @@ impl Queue {
         }
 
         (self.chunks, self.tail) = Default::default();
+        self.notifier.arrivals.window().release(unread);
         // Fails only if the stream has ended, and h2 has released the data.
         let _ = self.stream.flow_control().release_capacity(unread);
     }
@@ -345,6 +421,18 @@ mod tests {
         let mut call = pair.call().await;
         call.upload.send_data("next".into(), true).unwrap();
         assert_eq!(next(&mut call.body).await.unwrap().unwrap().into_data().unwrap(), "next");
+    }
+
+    #[tokio::test]
+    async fn cancelled_upload_frees_its_unread_data() {
+        let mut pair = Pair::connect().await;
+        let Call { mut upload, body, _response } = pair.call().await;
+        let body = body.discarding_on_reset();
+        upload.send_data(vec![0; WINDOW].into(), false).unwrap();
+        wait_until_queued(&body, WINDOW).await;
+
+        upload.send_reset(Reason::CANCEL);
+        wait_until_queued(&body, 0).await;
     }
 
     #[tokio::test]

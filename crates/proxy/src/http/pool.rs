@@ -1,7 +1,7 @@
 //! Pooled HTTP connections to one address.
 //!
 //! An HTTP/1.1 connection has no task: the request that borrows it polls it, until the response is complete. HTTP/2
-//! connections are shared.
+//! connections are [shared](sharing).
 //!
 //! Invariants
 //! - Only a connection whose exchange has finished returns to the pool.
@@ -17,6 +17,7 @@ mod http1;
 mod http2;
 mod link;
 mod private;
+mod sharing;
 
 use std::borrow::Cow;
 use std::future::poll_fn;
@@ -33,7 +34,7 @@ use lictor_runtime::transport::Boxed;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::exchange::Exchange;
+use super::exchange::{Client, Exchange};
 use super::message::Hop;
 use super::request_body::RequestBody;
 use super::response::BodyError;
@@ -48,6 +49,7 @@ use http1::Http1;
 use http2::Http2;
 pub(crate) use link::Link;
 pub(crate) use private::PrivatePools;
+use sharing::Fit;
 
 /// How often idle connections are checked.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,10 +60,16 @@ pub(crate) const APPLICATION_IDLE: Duration = Duration::from_secs(3);
 const UNREPEATABLE_IDLE: Duration = Duration::from_millis(750);
 /// Idle timeout towards another proxy, where a new connection costs a handshake.
 pub(crate) const MESH_IDLE: Duration = Duration::from_secs(60);
+/// Idle timeout of what a burst leaves: further HTTP/2 connections, and HTTP/1.1 connections beyond [`IDLE_MAX`].
+const SURPLUS_IDLE: Duration = Duration::from_secs(3);
+const IDLE_MAX: usize = 256;
 /// How long a connection counts as alive after a response, and the least time between two [`Pool::renew`].
 const VERIFIED_TIME: Duration = Duration::from_secs(1);
 /// How often a request is sent again without any policy, where that is safe.
 pub(crate) const RESENDS_MAX: u32 = 2;
+/// The most HTTP/2 connections that a pool opens to keep clients apart, and the same in a pool per caller.
+const SEPARATE_MAX: usize = 16;
+const CALLERS_MAX: usize = 128;
 /// The largest response head.
 pub(super) const RESPONSE_HEAD_MAX: usize = 64 * 1024;
 
@@ -71,6 +79,7 @@ pub(crate) struct Pool {
     /// Held while an HTTP/2 connection is established, so that concurrent requests share it.
     dialing: tokio::sync::Mutex<()>,
     idle_timeout: Duration,
+    is_per_caller: bool,
 }
 
 #[derive(Default)]
@@ -81,6 +90,7 @@ struct Connections {
     shared: Vec<(Instant, Http2)>,
     has_sweeper: bool,
     renewed: Option<Instant>,
+    verified: Option<Instant>,
 }
 
 /// A connection that is lent to one request.
@@ -104,7 +114,23 @@ pub(crate) enum UpstreamBody {
 impl Pool {
     /// An empty pool that closes HTTP/1.1 connections after `idle_timeout`.
     pub(crate) fn new(idle_timeout: Duration) -> Arc<Self> {
-        Arc::new(Self { connections: Mutex::default(), dialing: tokio::sync::Mutex::new(()), idle_timeout })
+        Arc::new(Self {
+            connections: Mutex::default(),
+            dialing: tokio::sync::Mutex::new(()),
+            idle_timeout,
+            is_per_caller: false,
+        })
+    }
+
+    /// For the local application. Each caller gets an HTTP/2 connection of its own, as it would without proxies:
+    /// servers set their limits, and choose their workers, by connection.
+    pub(crate) fn per_caller() -> Arc<Self> {
+        Arc::new(Self {
+            connections: Mutex::default(),
+            dialing: tokio::sync::Mutex::new(()),
+            idle_timeout: APPLICATION_IDLE,
+            is_per_caller: true,
+        })
     }
 
     /// The number of idle connections, and of active ones.
@@ -117,16 +143,9 @@ impl Pool {
     }
 
     /// A pooled connection, if there is one. `is_repeatable` says that the request survives a stale connection.
-    pub(crate) fn take(&self, hop: Hop, is_repeatable: bool) -> Option<Connection> {
+    pub(crate) fn take(&self, hop: Hop, client: &Arc<Client>, is_repeatable: bool) -> Option<Connection> {
         let kind = match hop {
-            Hop::Http2 => {
-                let mut connections = self.connections.lock();
-                connections.shared.retain(|(_, it)| it.is_open());
-                let mut shared = connections.shared.iter_mut();
-                let (used, http2) = shared.find(|(_, it)| it.has_room())?;
-                *used = Instant::now();
-                Kind::Http2(http2.clone())
-            }
+            Hop::Http2 => Kind::Http2(self.share(client, true).filter(|http2| !self.must_await(http2))?),
             Hop::Http1 => loop {
                 let (since, http1) = self.connections.lock().idle.pop()?;
                 let is_at_risk = !is_repeatable && self.idle_timeout <= APPLICATION_IDLE;
@@ -144,10 +163,48 @@ impl Pool {
         Some(Connection { kind, is_reused: true })
     }
 
+    /// The HTTP/2 connection that suits `client` best, unless it should get a new one.
+    fn share(&self, client: &Arc<Client>, can_dial: bool) -> Option<Http2> {
+        let shared = &mut self.connections.lock().shared;
+        loop {
+            let may_open = can_dial && shared.len() < if self.is_per_caller { CALLERS_MAX } else { SEPARATE_MAX };
+            let mut best = None;
+
+            for (index, (_, http2)) in shared.iter().enumerate() {
+                let fit = http2.claims().fit(client);
+                let is_foreign = fit > Fit::Free;
+                // Otherwise the oldest, so that surplus connections expire.
+                let rank = (fit, if is_foreign { http2.streams() } else { 0 }, index);
+                if !(is_foreign && may_open) && best.is_none_or(|best| rank < best) && http2.has_room() {
+                    best = Some(rank);
+                }
+            }
+
+            let (fit, _, index) = best?;
+            let (used, http2) = &mut shared[index];
+            if !http2.is_open() {
+                shared.remove(index);
+                continue;
+            }
+
+            if self.is_per_caller && fit == Fit::Free {
+                http2.claims().reserve(client);
+            }
+            *used = Instant::now();
+            return Some(http2.clone());
+        }
+    }
+
+    /// Whether a further request must wait for the server's settings. Another proxy allows enough streams.
+    fn must_await(&self, http2: &Http2) -> bool {
+        self.idle_timeout <= APPLICATION_IDLE && http2.is_unsettled()
+    }
+
     /// A new connection from `dial`, or the HTTP/2 connection that another request has just established.
     pub(crate) async fn connect(
         self: &Arc<Self>,
         hop: Hop,
+        client: &Arc<Client>,
         dial: Boxed<'_, io::Result<Stream>>,
         tasks: &Tasks,
     ) -> io::Result<Connection> {
@@ -155,11 +212,31 @@ impl Pool {
             let http1 = Http1::new(Link::new(dial.await?, hop), Arc::downgrade(self), tasks.clone());
             return Ok(Connection { kind: Kind::Http1(http1), is_reused: false });
         }
-        let _dialing = self.dialing.lock().await;
-        if let Some(connection) = self.take(hop, false) {
-            return Ok(connection);
+
+        let _dialing = loop {
+            let dialing = self.dialing.lock().await;
+            let settled = match self.share(client, true) {
+                Some(http2) if self.must_await(&http2) => http2.settled(),
+                Some(http2) => return Ok(Connection { kind: Kind::Http2(http2), is_reused: true }),
+                None => break dialing,
+            };
+            drop(dialing);
+            settled.await;
+        };
+
+        let stream = match dial.await {
+            Ok(stream) => stream,
+            Err(error) => {
+                // A server may limit its connections, and another client's is better than none.
+                let foreign = self.share(client, false).ok_or(error)?;
+                return Ok(Connection { kind: Kind::Http2(foreign), is_reused: true });
+            }
+        };
+
+        let http2 = Http2::handshake(stream, tasks).await?;
+        if self.is_per_caller {
+            http2.claims().reserve(client);
         }
-        let http2 = Http2::handshake(dial.await?, tasks).await?;
         self.put(tasks, |connections| connections.shared.push((Instant::now(), http2.clone())));
         Ok(Connection { kind: Kind::Http2(http2), is_reused: false })
     }
@@ -184,6 +261,18 @@ impl Pool {
         for (_, http1) in connections.idle.drain(..) {
             http1.link.close();
         }
+    }
+
+    /// Returns whether the server needs a probe: at most once per [`VERIFIED_TIME`], and not just after a response.
+    pub(crate) fn begin_verification(&self) -> bool {
+        let mut connections = self.connections.lock();
+        let has_responded = connections.idle.last().is_some_and(|(_, http1)| http1.link.is_receiving());
+        if has_responded || connections.verified.is_some_and(|at| at.elapsed() < VERIFIED_TIME) {
+            return false;
+        }
+
+        connections.verified = Some(Instant::now());
+        true
     }
 
     /// Closes the idle connections without a recent response. Behind one address they may lead to different servers, so
@@ -219,18 +308,28 @@ impl Pool {
         let mut connections = self.connections.lock();
         // h2 never shrinks its buffers, so an idle connection may hold what the memory guard waits for.
         let is_short = memory::was_short();
+
+        let mut newer = connections.idle.len();
         connections.idle.retain(|(since, http1)| {
             let age = now.duration_since(*since);
-            let has_expired = age >= SWEEP_INTERVAL && (is_short || age + SWEEP_INTERVAL > self.idle_timeout);
+            newer -= 1;
+            let limit = if newer < IDLE_MAX { self.idle_timeout } else { SURPLUS_IDLE };
+            let has_expired = age >= SWEEP_INTERVAL && (is_short || age + SWEEP_INTERVAL > limit);
             if has_expired {
                 http1.link.clone().close();
             }
             !has_expired && http1.link.is_quiet()
         });
+
         // HTTP/2 closes without losing requests, so the application's short timeout does not apply.
-        connections.shared.retain(|(used, it)| {
-            let is_needed = it.streams() > 0 || !is_short && now.duration_since(*used) < MESH_IDLE;
-            is_needed && it.is_open() && it.link().delivery() != Delivery::Silent
+        let mut is_first = true;
+        connections.shared.retain(|(used, http2)| {
+            let limit = if is_first || http2.claims().is_reserved() { MESH_IDLE } else { SURPLUS_IDLE };
+            let is_needed = http2.streams() > 0 || !is_short && now.duration_since(*used) < limit;
+            let stays = is_needed && http2.is_open() && http2.link().delivery() != Delivery::Silent;
+
+            is_first &= !stays;
+            stays
         });
         connections.has_sweeper = !connections.idle.is_empty() || !connections.shared.is_empty();
         connections.has_sweeper
@@ -256,7 +355,7 @@ impl Connection {
         &mut self,
         head: Cow<'_, Head>,
         body: RequestBody,
-        exchange: &Exchange,
+        exchange: &Arc<Exchange>,
     ) -> Result<Response<UpstreamBody>, SendError> {
         Ok(match &mut self.kind {
             Kind::Http1(http1) => http1.send((&head, body), exchange, self.is_reused).await?.map(UpstreamBody::Http1),
@@ -300,7 +399,7 @@ impl Connection {
 impl UpstreamBody {
     /// Whether no data can follow, so that the body holds no memory.
     pub(super) fn is_drained(&self) -> bool {
-        matches!(self, Self::Http2(Download(body)) if body.is_drained())
+        matches!(self, Self::Http2(Download { body, .. }) if body.is_drained())
     }
 }
 

@@ -313,6 +313,11 @@ impl Body for ResponseBody {
             Ok(next) => next,
             Err(error) => return Poll::Ready(Some(this.fail(error))),
         };
+
+        // First, because the balancer reads the status when the response finishes.
+        if let Some(trailers) = frame.as_ref().and_then(Frame::trailers_ref) {
+            this.exchange.outcome().grpc_status = message::grpc_status_of_trailers(trailers);
+        }
         if is_last {
             this.finish();
         } else {
@@ -320,9 +325,6 @@ impl Body for ResponseBody {
         }
         let Some(frame) = frame else { return Poll::Ready(None) };
         this.exchange.moved(0, frame.data_ref().map_or(0, Bytes::len));
-        if let Some(trailers) = frame.trailers_ref() {
-            this.exchange.outcome().grpc_status = message::grpc_status_of_trailers(trailers);
-        }
         Poll::Ready(Some(Ok(frame)))
     }
 

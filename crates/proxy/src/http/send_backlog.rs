@@ -2,6 +2,8 @@
 //!
 //! h2 limits only their bytes, and spends a few hundred more on each frame. A stream that waits here leaves its data in
 //! its source, where small frames are joined. h2 does not report what it has written, but it drops that data.
+//!
+//! While very many streams move large bodies, each also queues only one large frame.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::http2_body::SMALL_FRAME;
+use super::window::Budget;
 
 /// One in this many small frames is marked, and waits for the mark before it. So at most twice as many are queued.
 const MARK_INTERVAL: u8 = 8;
@@ -49,12 +52,15 @@ impl SendBacklog {
 
     /// Counts `data`, and returns what to give to h2 for it.
     pub(super) fn add(&mut self, data: Bytes) -> Bytes {
-        if data.len() >= SMALL_FRAME {
-            return data;
-        }
-
-        self.unmarked = (self.unmarked + 1) % MARK_INTERVAL;
-        if self.unmarked > 0 {
+        if data.len() < SMALL_FRAME {
+            self.unmarked = (self.unmarked + 1) % MARK_INTERVAL;
+            if self.unmarked > 0 {
+                return data;
+            }
+        } else if Budget::of_process().is_crowded() {
+            // So the next frame waits for this one.
+            self.unmarked = MARK_INTERVAL - 1;
+        } else {
             return data;
         }
 

@@ -35,8 +35,6 @@ pub(crate) use limits::ClientLimits;
 
 /// The largest request head unless `max_request_headers_kb` is set; Envoy's default.
 pub(crate) const HEAD_MAX: usize = 60 * 1024;
-/// The HTTP/2 flow control window of a stream.
-pub(super) const STREAM_WINDOW: u32 = 256 * 1024;
 /// The largest window, so that unread streams cannot stall the others.
 pub(super) const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// The most bytes that are queued for sending, per HTTP/2 stream.

@@ -15,7 +15,7 @@ use crate::head::{Head, Response};
 use crate::http::exchange::{Client, Exchange};
 use crate::http::failure::Failure;
 use crate::http::message::Hop;
-use crate::http::pool::{APPLICATION_IDLE, Connection, Pool};
+use crate::http::pool::{Connection, Pool};
 use crate::http::response::ResponseBody;
 use crate::http::server::Incoming;
 use crate::telemetry::Counters;
@@ -41,7 +41,7 @@ impl Application {
             port,
             counters: Arc::clone(&inbound.counters),
             names: Self::names(inbound.application_name(port)),
-            pool: Pool::new(APPLICATION_IDLE),
+            pool: Pool::per_caller(),
             tasks: tasks.clone(),
         })
     }
@@ -79,7 +79,7 @@ impl Application {
     async fn connect(
         &self,
         pool: Arc<Pool>,
-        client: &Client,
+        client: &Arc<Client>,
         hop: Hop,
         limit: Duration,
     ) -> Result<Connection, Failure> {
@@ -90,7 +90,7 @@ impl Application {
             }
         });
 
-        let error = match timeout(limit, pool.connect(hop, dial, &self.tasks)).await {
+        let error = match timeout(limit, pool.connect(hop, client, dial, &self.tasks)).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => error,
             Err(_elapsed) => std::io::ErrorKind::TimedOut.into(),

@@ -41,6 +41,8 @@ static PURGE: OnceLock<fn()> = OnceLock::new();
 thread_local! {
     /// Replaces the measurement for one test, which runs on one thread.
     pub(crate) static FORCED: std::cell::Cell<Option<Pressure>> = const { std::cell::Cell::new(None) };
+    /// The same for [`limit`].
+    pub(crate) static FORCED_LIMIT: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
 /// How close the process is to its memory limit.
@@ -74,6 +76,15 @@ pub(crate) fn was_short() -> bool {
         return forced > Pressure::Low;
     }
     GUARD.was_short.load(Ordering::Relaxed)
+}
+
+/// The memory limit in bytes, if there is one.
+pub(crate) fn limit() -> Option<u64> {
+    #[cfg(test)]
+    if let Some(forced) = FORCED_LIMIT.get() {
+        return Some(forced);
+    }
+    Some(GUARD.limit.load(Ordering::Relaxed)).filter(|limit| *limit > 0)
 }
 
 /// Whether there is room for another connection or request.

@@ -20,15 +20,21 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_TRIES: u32 = 4;
 /// How long one address of a name gets before the next is dialled too, as RFC 8305 advises.
 const STAGGER: Duration = Duration::from_millis(250);
+/// The most bytes that a socket queues beyond those in flight. The kernel would take megabytes for a slow reader,
+/// charge them to the cgroup, and send them before any other stream's.
+const UNSENT_BYTES: u32 = 128 * 1024;
 /// Listen backlog; the default of `net.core.somaxconn`, which caps it.
 pub(super) const BACKLOG: u32 = 4096;
 
 /// The loopback address of each IP family.
 pub const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
-/// Enables `TCP_NODELAY`, and keepalive in place of an idle timeout.
+/// Enables `TCP_NODELAY`, and keepalive in place of an idle timeout. Limits the unsent bytes.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    // Some sandboxes lack the option.
+    let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES);
+
     let keepalive =
         TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_TRIES);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)

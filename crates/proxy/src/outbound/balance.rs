@@ -1,13 +1,20 @@
 //! Chooses an endpoint: failover across targets, then locality, then the load balancing policy.
 //!
-//! Two mechanisms take failing endpoints out. A failed connect suspends one briefly, which only makes others preferred.
-//! Consecutive failures eject it, as the upstream's `PassiveHealthCheck` says. Slowness is no failure.
+//! Three mechanisms take an endpoint out, and none of them takes out the last.
+//!
+//! - A failed connect *suspends* it briefly.
+//! - Consecutive failures *eject* it, as the upstream's `PassiveHealthCheck` says.
+//! - The default balancer *avoids* it while its [results](vitals) are worse than the others'. That causes no failover.
 //!
 //! An endpoint is *unheard* if only the servers have lost contact with it. It keeps its weight while it responds to a probe.
 
 mod consistent;
 mod outlier;
 mod policy;
+mod results;
+#[cfg(test)]
+mod simulation;
+mod vitals;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -30,6 +37,9 @@ use crate::telemetry::EdgeMetrics;
 use outlier::Outlier;
 pub(crate) use outlier::OutlierPolicy;
 use policy::Policy;
+pub(crate) use results::Waiting;
+pub(crate) use vitals::Symptom;
+use vitals::Vitals;
 
 /// How long a failed endpoint is suspended: roughly the time for its health check to fail and reach the catalog.
 pub(crate) const SUSPENSION: Duration = Duration::from_secs(5);
@@ -42,6 +52,8 @@ pub struct Endpoint {
     /// How the endpoint of a route table is reached. `None` is mTLS to the service of its target.
     access: Option<Arc<Access>>,
     load: AtomicUsize,
+    /// The requests that await a response head. Only the default balancer counts them.
+    waiting: AtomicUsize,
     health: Mutex<Health>,
     pool: OnceLock<Arc<Pool>>,
 }
@@ -53,6 +65,7 @@ struct Health {
     silence: Option<Silence>,
     is_unheard: bool,
     outlier: Outlier,
+    vitals: Vitals,
 }
 
 /// What is known about an endpoint that has not responded to a handshake.
@@ -135,7 +148,7 @@ pub(crate) struct Pick<'a> {
     pub(crate) affinity: Option<&'a Affinity>,
     /// If set, only endpoints on this host are chosen.
     pub(crate) host: Option<IpAddr>,
-    /// Whether ejected endpoints are chosen too. Outlier detection covers the main port only.
+    /// Whether ejected and avoided endpoints are chosen too. Both cover the main port only.
     pub(crate) ignores_ejection: bool,
 }
 
@@ -155,6 +168,7 @@ impl Endpoint {
             socket_address,
             access: None,
             load: AtomicUsize::new(0),
+            waiting: AtomicUsize::new(0),
             health: Mutex::default(),
             pool: OnceLock::new(),
         }
@@ -275,25 +289,25 @@ impl Drop for Load {
 }
 
 impl Backend {
-    /// Chooses the session's endpoint if it is usable, even for a retry, and else balances.
+    /// Chooses an endpoint. Ejected ones come last, because one broken path can eject them all.
     pub(crate) fn pick(&self, pick: Pick<'_>, now: Instant, rng: &dyn Rng) -> Option<(&Target, &Arc<Endpoint>)> {
+        self.follow_session(pick, now, rng)
+            .or_else(|| self.follow_session(Pick { ignores_ejection: true, ..pick }, now, rng))
+    }
+
+    /// Chooses the session's endpoint if it is usable, even for a retry, and else balances.
+    fn follow_session(&self, pick: Pick<'_>, now: Instant, rng: &dyn Rng) -> Option<(&Target, &Arc<Endpoint>)> {
         let Some(affinity) = pick.affinity.filter(|_| pick.hash.is_none()) else { return self.balance(pick, now, rng) };
         affinity.choose(|host| self.balance(Pick { host, ..pick }, now, rng).map(|picked| (picked.1.host(), picked)))
     }
 
-    /// Chooses an endpoint of the first target that has a usable one. Suspended endpoints come next, and a peer's
-    /// ejected gateways last: its application's errors eject them all, although each instance behind them may serve.
+    /// Chooses an endpoint of the first target that has a usable one. Suspended endpoints come next.
     fn balance(&self, pick: Pick<'_>, now: Instant, rng: &dyn Rng) -> Option<(&Target, &Arc<Endpoint>)> {
         let among = |accepts_suspended| {
             self.targets.iter().find_map(|target| Some((target, target.pick(pick, accepts_suspended, now, rng)?)))
         };
-        let among_peers = || {
-            let mut peers = self.targets.iter().filter(|target| target.id.peer.is_some());
-            let pick = Pick { ignores_ejection: true, ..pick };
-            peers.find_map(|target| Some((target, target.pick(pick, true, now, rng)?)))
-        };
 
-        among(false).or_else(|| among(true)).or_else(among_peers)
+        among(false).or_else(|| among(true))
     }
 
     /// Whether any target has an endpoint, among `within` if that is set.
@@ -315,11 +329,12 @@ impl Backend {
 }
 
 impl Target {
-    /// Compiles `target`. Takes over the endpoints of the `earlier` target with the same id.
+    /// Compiles `target`, for the default balancer if `balancing` is `None`.
+    /// Takes over the endpoints of the `earlier` target with the same id.
     pub(crate) fn of<'a>(
         target: &plan::Target,
         peer: Option<&PeerTarget>,
-        balancing: Balancing,
+        balancing: Option<Balancing>,
         outliers: OutlierPolicy,
         earlier: impl FnOnce(&TargetId) -> Option<&'a Self>,
     ) -> Self {
@@ -368,7 +383,7 @@ impl Target {
         }
     }
 
-    /// The endpoints of a route table's backend, in round robin. `name` is used unless they are all of one mesh service.
+    /// The endpoints of a route table's backend. `name` is used unless they are all of one mesh service.
     pub(super) fn of_endpoints(name: &str, endpoints: Vec<Arc<Endpoint>>, before: Option<&Self>) -> Self {
         let mut ids = endpoints.iter().map(|it| it.access.as_ref().and_then(|access| access.mesh_id()));
         let first = ids.next().flatten();
@@ -382,10 +397,7 @@ impl Target {
             is_mixed,
             needs_probes: false.into(),
             members: endpoints.into_iter().map(|endpoint| Member { endpoint, weight: 1, priority: 0 }).collect(),
-            policy: Policy::new(
-                Balancing::RoundRobin,
-                before.map(|it| Arc::clone(&it.policy.cursor)).unwrap_or_default(),
-            ),
+            policy: Policy::new(None, before.map(|it| Arc::clone(&it.policy.cursor)).unwrap_or_default()),
             outliers: OutlierPolicy::of(OutlierDetection::default()),
         }
     }
@@ -415,27 +427,12 @@ impl Target {
         self.members.iter().filter_map(|it| it.endpoint.pool.get())
     }
 
-    /// Ends an endpoint's run of failures.
-    pub(crate) fn observe_success(&self, endpoint: &Endpoint) {
-        endpoint.health.lock().outlier.succeed();
-    }
-
-    /// Counts a 5xx response or a connection failure. Returns whether it ejects the endpoint.
-    pub(crate) fn observe_failure(&self, endpoint: &Endpoint, now: Instant, rng: &dyn Rng) -> bool {
-        let is_outlier = endpoint.health.lock().outlier.fail(&self.outliers, now);
-        let ejects =
-            is_outlier && self.outliers.may_eject(self.ejected(now), self.size() + self.unhealthy, rng.below(100));
-        if ejects {
-            endpoint.health.lock().outlier.eject(&self.outliers, now);
-            tracing::warn!(upstream = %self.name, address = endpoint.address(), "ejected instance after consecutive failures");
-        }
-        ejects
-    }
-
     fn pick(&self, pick: Pick<'_>, accepts_suspended: bool, now: Instant, rng: &dyn Rng) -> Option<&Arc<Endpoint>> {
-        let (mut candidates, mut best) = (Vec::with_capacity(self.members.len()), (true, true, true, u8::MAX));
+        let (mut candidates, mut best) = (Vec::with_capacity(self.members.len()), (true, true, true, true, u8::MAX));
         // No call falls back to plain text after an attempt by mTLS.
         let is_mesh_only = self.is_mixed && pick.excluded.iter().chain(pick.avoided).any(|it| it.is_in_mesh());
+        let is_adaptive = self.is_adaptive() && !pick.ignores_ejection;
+
         for (at, Member { endpoint, priority, .. }) in self.members.iter().enumerate() {
             let is_in = |list: &[Arc<Endpoint>]| list.iter().any(|other| Arc::ptr_eq(other, endpoint));
             let is_allowed = || {
@@ -445,11 +442,14 @@ impl Target {
             };
             let is_avoided = is_in(pick.avoided);
             let is_distant = pick.preferred.is_some_and(|preferred| !endpoint.is_within(preferred));
-            if (is_avoided, false, is_distant, *priority) > best || is_in(pick.excluded) || !is_allowed() {
+            if (is_avoided, false, false, is_distant, *priority) > best || is_in(pick.excluded) || !is_allowed() {
                 continue;
             }
-            let health = endpoint.health.lock();
-            let rank = (is_avoided, health.silence.is_some() && !pick.has_affinity(), is_distant, *priority);
+
+            let mut health = endpoint.health.lock();
+            let is_sick = is_adaptive && health.vitals.passes(endpoint.waiting(), now);
+            let is_silent = health.silence.is_some() && !pick.has_affinity();
+            let rank = (is_avoided, is_sick, is_silent, is_distant, *priority);
             let is_ejected = health.outlier.is_ejected(now) && !pick.ignores_ejection;
             if rank > best || is_ejected || health.is_suspended(now) && !accepts_suspended {
                 continue;
@@ -459,8 +459,15 @@ impl Target {
             }
             candidates.push(at);
         }
-        let at = (!candidates.is_empty()).then(|| self.policy.choose(&self.members, &mut candidates, pick, rng))?;
-        Some(&self.members[at].endpoint)
+        if candidates.is_empty() {
+            return None;
+        }
+
+        let endpoint = &self.members[self.policy.choose(&self.members, &mut candidates, pick, now, rng)].endpoint;
+        if is_adaptive {
+            endpoint.health.lock().vitals.add_call(now);
+        }
+        Some(endpoint)
     }
 }
 
@@ -471,7 +478,7 @@ mod tests {
     use super::*;
 
     /// A target whose endpoints are given as host, weight and priority.
-    fn planned(endpoints: &[(&str, u32, u8)]) -> plan::Target {
+    pub(super) fn planned(endpoints: &[(&str, u32, u8)]) -> plan::Target {
         let endpoint = |&(host, weight, priority): &(&str, u32, u8)| plan::Endpoint {
             host: host.into(),
             port: 1,
@@ -498,7 +505,7 @@ mod tests {
     }
 
     fn backend(balancing: Balancing, targets: &[&[(&str, u32, u8)]]) -> Backend {
-        let target = |it: &&[_]| Target::of(&planned(it), None, balancing, outliers(), |_| None);
+        let target = |it: &&[_]| Target::of(&planned(it), None, Some(balancing), outliers(), |_| None);
         Backend { targets: targets.iter().map(target).collect(), connect_timeout: SUSPENSION, limiter: Arc::default() }
     }
 
@@ -617,17 +624,17 @@ mod tests {
 
     #[test]
     fn ejection_leaves_other_ports_alone() {
-        let backend = backend(Balancing::RoundRobin, &[&[("a", 1, 0)]]);
+        let backend = backend(Balancing::RoundRobin, &[&[("a", 1, 0), ("b", 1, 0)]]);
         assert!(backend.targets[0].observe_failure(&endpoint(&backend, 0), Instant::now(), &SeededRng::new(1)));
         let other_port = Pick { ignores_ejection: true, ..Pick::default() };
-        assert_eq!([Pick::default(), other_port].map(|pick| picks(&backend, pick, 1)), ["", "a"]);
+        assert_eq!([Pick::default(), other_port].map(|pick| picks(&backend, pick, 2)), ["bb", "ab"]);
     }
 
     #[test]
     fn endpoints_survive_updates_and_unknown_instances() {
         let before = backend(Balancing::Random, &[&[("a", 1, 0), ("b", 1, 0)]]);
         let earlier = |id: &TargetId| before.targets.iter().find(|it| it.id == *id);
-        let next = |plan: &plan::Target| Target::of(plan, None, Balancing::Random, outliers(), earlier);
+        let next = |plan: &plan::Target| Target::of(plan, None, Some(Balancing::Random), outliers(), earlier);
         let changed = planned(&[("b", 2, 0)]);
         assert!(Arc::ptr_eq(&next(&changed).members[0].endpoint, &endpoint(&before, 1)));
         assert_eq!(next(&plan::Target { endpoints: None, ..changed.clone() }).size(), 2);

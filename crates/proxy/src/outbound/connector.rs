@@ -122,7 +122,7 @@ impl<'a> Connector<'a> {
                 probe(&endpoint, Silence::Slow);
             }
             if established.is_err() && self.port.is_none() {
-                self.observe_failure(target, &endpoint, "connect");
+                self.observe_failure(target, &endpoint);
             }
             Attempt::Ok(established)
         };
@@ -167,10 +167,10 @@ impl<'a> Connector<'a> {
         Ok(Box::pin(async move { dialer.dial(endpoint.address(), hello, limit).await }))
     }
 
-    /// Counts a failure of `endpoint` for outlier detection.
-    pub(super) fn observe_failure(self, target: &Target, endpoint: &Endpoint, reason: &'static str) {
+    /// Counts a failed connect to `endpoint` for outlier detection.
+    fn observe_failure(self, target: &Target, endpoint: &Endpoint) {
         if target.observe_failure(endpoint, Instant::now(), &*self.dialer.rng) {
-            self.edge(target).requests().ejected(reason);
+            self.edge(target).requests().ejected("connect");
         }
     }
 

@@ -1,6 +1,7 @@
 //! Sends a routed request, and decides after each [`attempt`] whether another follows.
 
 mod attempt;
+mod observation;
 
 use std::sync::Arc;
 
@@ -85,7 +86,7 @@ struct Progress {
 struct Choice {
     /// The endpoints that have failed this request. They are used again only if there is no other.
     tried: Vec<Arc<Endpoint>>,
-    /// The gateways of the peers that have handed the request back.
+    /// The instances, and the gateways of the peers, that have handed the request back.
     skipped: Vec<Arc<Endpoint>>,
     needs_new_connection: bool,
 }
@@ -118,14 +119,15 @@ impl<'a> Request<'a> {
         let forward = Forward { request: self, connector, budget, hop, hash, body, is_at_mesh_gateway };
         let result = tokio::select! {
             biased;
-            failure = interrupt.wait() => Err(failure),
+            // Recorded before the attempt is dropped, which then counts a timeout against its instance.
+            failure = async { exchange.fail(interrupt.wait().await) } => Err(failure),
             result = forward.run(next, &mut was_delivered) => result,
         };
         drop(forward);
 
         let mut response = match result {
-            Ok((UpstreamResponse { response, connection, load, .. }, permit)) => {
-                let held = Box::new((load, permit, in_flight));
+            Ok((UpstreamResponse { response, connection, load, status, .. }, permit)) => {
+                let held = Box::new((status, load, permit, in_flight));
                 response::proxied(Arc::clone(exchange), (response, connection), interrupt, Some(held)).await
             }
             Err(failure) => self.fail(next, failure, was_delivered),
@@ -215,7 +217,13 @@ impl Forward<'_> {
                 continue;
             }
 
-            let Some((policy, reason)) = self.prepare_retry(outcome, &mut progress) else {
+            // A first retry that leaves a failing instance for a sound one multiplies no outage.
+            let is_first = progress.retries == 0;
+            let is_exempt = |choice: &Choice| {
+                let failed = result.as_ref().map_or(choice.tried.last(), |response| Some(response.load.endpoint()));
+                is_first && failed.is_some_and(|failed| target.fails_alone(failed, Instant::now()))
+            };
+            let Some((policy, reason)) = self.prepare_retry(outcome, is_exempt, &mut progress) else {
                 return result.map(|response| (response, permit)).map_err(|error| error.failure(had_delivered));
             };
             self.connector.edge(target).requests().retried(reason);
@@ -251,12 +259,13 @@ impl Forward<'_> {
     fn prepare_retry(
         &self,
         outcome: AttemptResult<'_>,
+        is_exempt: impl FnOnce(&Choice) -> bool,
         progress: &mut Progress,
     ) -> Option<(&RetryPolicy, &'static str)> {
         let policy = self.request.retry.filter(|policy| progress.retries < policy.retry.count.unwrap_or(1))?;
         let reason = retry::reason(&policy.retry, outcome)?;
 
-        if progress.budget_slot.is_none() {
+        if progress.budget_slot.is_none() && !is_exempt(&progress.choice) {
             progress.budget_slot = Some(self.budget.retry(policy.budget_min)?);
         }
 
@@ -278,14 +287,14 @@ impl Forward<'_> {
             return self.skip(destination, target, &mut progress.choice.skipped);
         }
 
-        let endpoint = response.load.endpoint();
-        let others = Pick { excluded: std::slice::from_ref(endpoint), ..self.connector.pick(destination) };
+        let excluded = Vec::from_iter(progress.choice.skipped.iter().chain([response.load.endpoint()]).cloned());
+        let others = Pick { excluded: &excluded, ..self.connector.pick(destination) };
         let has_other = destination.backend.pick(others, Instant::now(), &*self.connector.dialer.rng).is_some();
         if !has_other || !self.prepare_resend(AttemptError::Send(SendErrorKind::Unprocessed), progress) {
             return false;
         }
 
-        progress.choice.tried.push(Arc::clone(endpoint));
+        progress.choice.skipped = excluded;
         self.connector.edge(target).requests().retried("unprocessed");
         true
     }

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::balance::{Backend, Endpoint, Silence, TargetId};
 use super::dialer::Dialer;
+use super::hedge::HEDGE_DELAY;
 
 /// Probes in a row. After them, calls try the instance again; by then the catalog usually lists it as unhealthy.
 /// An unheard instance is probed until it responds or leaves the plan.
@@ -39,6 +40,23 @@ pub(super) fn start_for_unheard(dialer: &Dialer, backend: &Backend) {
             start(dialer, &target.id, endpoint, Silence::Slow, backend.connect_timeout);
         }
     }
+}
+
+/// Closes the pooled connections to `endpoint` if its proxy does not respond to a probe at once.
+pub(super) fn renew_unless_responsive(dialer: &Dialer, target: &TargetId, endpoint: &Arc<Endpoint>) {
+    if !endpoint.pool().begin_verification() {
+        return;
+    }
+    let Ok(hello) = dialer.hello_to(target, None, None) else { return };
+
+    let prober = dialer.clone();
+    let endpoint = Arc::clone(endpoint);
+    dialer.tasks.spawn(async move {
+        let probed = timeout(HEDGE_DELAY, prober.probe(endpoint.address(), hello, HEDGE_DELAY)).await;
+        if !matches!(probed, Ok(Ok(()))) {
+            endpoint.pool().renew();
+        }
+    });
 }
 
 async fn run(dialer: Dialer, target: TargetId, endpoint: Weak<Endpoint>, limit: Duration) {

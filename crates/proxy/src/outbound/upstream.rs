@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use lictor_agent_core::proxy::plans::PlanExtension;
 use lictor_identity::SpiffeId;
-use lictor_peering::mesh::{PeerTargets, target_key};
+use lictor_peering::mesh::target_key;
 use lictor_proxy_config::{self as plan, Protocol, UpstreamPlan};
 use lictor_runtime::transport::Boxed;
 use lictor_types::{NodeService, ServiceName, service};
@@ -111,19 +112,19 @@ impl Upstream {
 
     /// Activates `plan`.
     pub(crate) fn apply(&self, plan: UpstreamPlan) {
-        self.apply_with_peers(plan, &PeerTargets::new());
+        self.apply_extended(plan, &PlanExtension::default());
     }
 
-    /// Activates `plan`, some of whose targets are at `peers`.
-    pub(crate) fn apply_with_peers(&self, mut plan: UpstreamPlan, peers: &PeerTargets) {
+    /// Activates `plan` with its `extension`.
+    pub(crate) fn apply_extended(&self, mut plan: UpstreamPlan, extension: &PlanExtension) {
         let targets = plan.backends.values_mut().flat_map(|backend| &mut backend.targets);
         targets.filter(|it| it.datacenter.is_empty()).for_each(|it| it.datacenter.clone_from(&self.datacenter));
-        let compiled = CompiledPlan::of(plan, peers, &self.plan(), (self.service.as_str(), &self.datacenter));
+        let compiled = CompiledPlan::of(plan, extension, &self.plan(), (self.service.as_str(), &self.datacenter));
         let instances = compiled.targets().map(Target::size).sum();
         self.plan.store(Arc::new(compiled));
 
         // A failover target that is not needed may well be missing.
-        let missing = Vec::from_iter(peers.values().filter_map(|peer| peer.missing.as_deref()));
+        let missing = Vec::from_iter(extension.peers.values().filter_map(|peer| peer.missing.as_deref()));
         let has_empty_backend = self.plan().backends.values().any(|backend| !backend.has_endpoint(None));
         self.set_missing(Some(missing.join("; ")).filter(|reasons| has_empty_backend && !reasons.is_empty()));
 
@@ -162,7 +163,7 @@ impl Upstream {
         upstream: service::Upstream,
     ) -> Boxed<'static, ()> {
         Box::pin(async move {
-            source.peered_upstream(proxy, upstream, &mut |plan, peers| self.apply_with_peers(plan, &peers)).await
+            source.peered_upstream(proxy, upstream, &mut |plan, extension| self.apply_extended(plan, &extension)).await
         })
     }
 }
@@ -185,7 +186,7 @@ impl Target {
 
 impl CompiledPlan {
     /// Compiles the plan for a service in a datacenter.
-    fn of(plan: UpstreamPlan, peers: &PeerTargets, before: &Self, (service, datacenter): (&str, &str)) -> Self {
+    fn of(plan: UpstreamPlan, extension: &PlanExtension, before: &Self, (service, datacenter): (&str, &str)) -> Self {
         let UpstreamPlan { protocol, needs_http, routes, backends: planned, settings, access_log } = plan;
         let mut backends = BTreeMap::<String, Arc<Backend>>::new();
         // Backends that have a target in common share its endpoints. Each entry is a backend and an offset in it.
@@ -196,15 +197,16 @@ impl CompiledPlan {
         };
         before.backends.values().for_each(|backend| hold(&mut holders, backend));
         for (name, backend) in planned.into_iter().filter(|(_, backend)| !backend.targets.is_empty()) {
+            let balancing = (!extension.adaptive_backends.contains(&name)).then_some(backend.balancing);
             let earlier = |id: &TargetId| holders.get(id).map(|(backend, at)| &backend.targets[*at]);
             let target = |(at, target): (usize, &plan::Target)| {
-                let peer = peers.get(&target_key(&target.service, &target.datacenter));
+                let peer = extension.peers.get(&target_key(&target.service, &target.datacenter));
                 let mut outliers = settings.outliers;
                 // A peer reports only the health of its gateways, so a failover needs all of them ejected.
                 if peer.is_some() && at + 1 < backend.targets.len() {
                     outliers.max_ejection_percent.get_or_insert(100);
                 }
-                Target::of(target, peer, backend.balancing, OutlierPolicy::of(outliers), earlier)
+                Target::of(target, peer, balancing, OutlierPolicy::of(outliers), earlier)
             };
             let compiled = Arc::new(Backend {
                 targets: backend.targets.iter().enumerate().map(target).collect(),

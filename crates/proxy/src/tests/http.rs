@@ -120,10 +120,14 @@ impl Mesh {
     }
 
     pub(super) fn plan(&self, change: impl FnOnce(&mut UpstreamPlan)) {
+        self.upstream.apply(self.changed_plan(change));
+    }
+
+    pub(super) fn changed_plan(&self, change: impl FnOnce(&mut UpstreamPlan)) -> UpstreamPlan {
         let instances: Vec<_> = self.webs.iter().map(|web| instance("web", &web.address.to_string())).collect();
         let mut plan = UpstreamPlan { protocol: self.protocol, ..UpstreamPlan::direct("web", "dc1", &instances) };
         change(&mut plan);
-        self.upstream.apply(plan);
+        plan
     }
 
     /// A new connection of `api` that has sent `bytes`.

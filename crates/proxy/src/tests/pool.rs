@@ -2,6 +2,8 @@
 
 mod blocked;
 mod http1;
-mod http2;
+pub(super) mod http2;
 mod outage;
+mod sharing;
 mod uploads;
+mod windows;

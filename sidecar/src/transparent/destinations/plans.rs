@@ -1,8 +1,7 @@
 //! The plans of a destination's service, with the SNI from which the gateway learns the address.
 
-use lictor_agent_core::proxy::plans::PlanWatcher;
+use lictor_agent_core::proxy::plans::{PlanExtension, PlanWatcher};
 use lictor_identity::{SpiffeId, mesh_server_name};
-use lictor_peering::mesh::PeerTargets;
 use lictor_proxy::PlanSource;
 use lictor_proxy::inbound::destination_prefix;
 use lictor_proxy_config::guards::GuardedPlan;
@@ -48,11 +47,11 @@ impl PlanSource for DestinationPlans {
         &'a self,
         proxy: NodeService,
         mut upstream: Upstream,
-        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PlanExtension) + Send),
     ) -> Boxed<'a, ()> {
         let Some(peer) = self.peer.as_deref() else {
             return Box::pin(async move {
-                self.upstream(proxy, upstream, &mut |plan| publish(plan, PeerTargets::new())).await
+                self.upstream(proxy, upstream, &mut |plan| publish(plan, PlanExtension::default())).await
             });
         };
         upstream.destination_peer = Some(peer.into());

@@ -1,8 +1,8 @@
 //! Fetches the proxy's plans from its agent. Beside an agent that has none, such as Consul's, the proxy carries TCP.
 
+use lictor_agent_core::proxy::plans::{ExtendedPlan, PlanExtension};
 use lictor_client::{Client, ClientError, encode_path};
 use lictor_identity::{Credentials, SpiffeId};
-use lictor_peering::mesh::PeerTargets;
 use lictor_proxy::{PlanSource, TcpPlans};
 use lictor_proxy_config::guards::GuardedPlan;
 use lictor_proxy_config::{ChecksPlan, InboundPlan, Settings, TransparentPlan, UpstreamPlan};
@@ -33,14 +33,6 @@ pub(super) struct AgentPlans {
 struct Response<T> {
     hash: String,
     plan: T,
-}
-
-#[derive(Deserialize)]
-struct PeeredPlan {
-    #[serde(flatten)]
-    plan: UpstreamPlan,
-    #[serde(default)]
-    peers: PeerTargets,
 }
 
 impl AgentPlans {
@@ -164,7 +156,7 @@ impl PlanSource for AgentPlans {
         &'a self,
         proxy: NodeService,
         upstream: Upstream,
-        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PlanExtension) + Send),
     ) -> Boxed<'a, ()> {
         Box::pin(async move {
             // The registration has what a listener's settings lack: the upstream's type, config and mesh gateway mode.
@@ -177,7 +169,7 @@ impl PlanSource for AgentPlans {
                 request.proxy.upstreams = vec![declared(registered)];
                 request
             };
-            self.poll("upstream", &request, &mut |PeeredPlan { plan, peers }| publish(plan, peers)).await;
+            self.poll("upstream", &request, &mut |ExtendedPlan { plan, extension, .. }| publish(plan, extension)).await;
             log_fallback("upstream");
             let upstream = declared(self.registration.borrow().as_ref());
             self.fallback.peered_upstream(proxy, upstream, publish).await;

@@ -9,6 +9,7 @@ use lictor_types::discovery_chain::CompiledChain;
 use lictor_types::service::Upstream;
 use tokio::sync::watch;
 
+use super::extension::{PlanExtension, adaptive_backends};
 use crate::proxy::state::ProxyState;
 use crate::proxy::subscription::{Subscription, WatchSpec, WatchSpecs};
 
@@ -56,7 +57,7 @@ pub(super) fn direct_plan(
     state: &ProxyState,
     proxy: &NodeService,
     upstream: &Upstream,
-) -> Option<(UpstreamPlan, PeerTargets)> {
+) -> Option<(UpstreamPlan, PlanExtension)> {
     let query = of_upstream(upstream)?;
     let mut plan = UpstreamPlan {
         protocol: Protocol::named(&state.peer_services.get(&topic(&query))?.access.protocol),
@@ -67,7 +68,10 @@ pub(super) fn direct_plan(
     if let Some(limit) = plan.settings.connect_timeout {
         plan.backends.values_mut().for_each(|backend| backend.connect_timeout = limit);
     }
-    Some(with_gateways(state, plan))
+
+    let adaptive_backends = plan.backends.keys().cloned().collect();
+    let (plan, peers) = with_gateways(state, plan);
+    Some((plan, PlanExtension { peers, adaptive_backends }))
 }
 
 /// The plan of a discovery chain, whose redirects and failovers may lead to peers.
@@ -76,11 +80,13 @@ pub(super) fn chain_plan(
     proxy: &NodeService,
     here: &str,
     mut snapshot: UpstreamSnapshot,
-) -> (UpstreamPlan, PeerTargets) {
+) -> (UpstreamPlan, PlanExtension) {
     for target in snapshot.chain.targets.values_mut().filter(|target| !target.peer.is_empty()) {
         target.datacenter = target_datacenter(&std::mem::take(&mut target.peer));
     }
-    with_gateways(state, UpstreamPlan::of(proxy, here, &snapshot))
+
+    let (plan, peers) = with_gateways(state, UpstreamPlan::of(proxy, here, &snapshot));
+    (plan, PlanExtension { peers, adaptive_backends: adaptive_backends(&snapshot.chain) })
 }
 
 fn with_gateways(state: &ProxyState, mut plan: UpstreamPlan) -> (UpstreamPlan, PeerTargets) {

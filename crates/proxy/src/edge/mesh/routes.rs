@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use lictor_agent_core::proxy::plans::PlanExtension;
 use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::SpiffeId;
 use lictor_identity::tls::peering::PeerTrust;
 use lictor_peering::federation::{named_server, named_target};
-use lictor_peering::mesh::{Address, GatewayRoutes, PeerTargets, Subset};
+use lictor_peering::mesh::{Address, GatewayRoutes, Subset};
 use lictor_peering::names::{self, ExportedName};
 use lictor_proxy_config::{Endpoint, UpstreamPlan};
 use lictor_rpc::blocking_query::QueryWatcher;
@@ -217,10 +218,10 @@ impl Routes {
             let upstream = Arc::clone(&upstream);
             let own = own.clone();
             dialer.tasks.spawn(async move {
-                let mut apply = |plan, mut peers: PeerTargets| {
+                let mut apply = |plan, mut extension: PlanExtension| {
                     // The targets at peers are skipped, so only what concerns the whole plan remains.
-                    peers.retain(|key, _| key.is_empty());
-                    upstream.apply_with_peers(for_peer(plan, &peer, &own), &peers);
+                    extension.peers.retain(|key, _| key.is_empty());
+                    upstream.apply_extended(for_peer(plan, &peer, &own), &extension);
                 };
                 plans.peered_upstream(proxy, service::Upstream::new(service), &mut apply).await;
             });

@@ -149,12 +149,11 @@ async fn assert_connection_survives(bursts: &[Vec<u8>]) {
 }
 
 #[tokio::test]
-async fn uploads_that_are_cancelled_after_their_responses_free_the_window() {
+async fn unread_uploads_leave_the_other_calls_of_their_connection_a_window() {
     let gateway = start().await;
     let mut client = gateway.http2(gateway.connect(80).await).await;
     let mut post = || client.send_request(request("/early").body(()).unwrap(), false).unwrap();
 
-    // Together, their windows exceed the connection's.
     let mut uploads = Vec::new();
     for _ in 0..6 {
         let (response, upload) = post();
@@ -164,9 +163,6 @@ async fn uploads_that_are_cancelled_after_their_responses_free_the_window() {
 
     for upload in &mut uploads {
         fill(upload).await;
-    }
-    for upload in &mut uploads {
-        upload.send_reset(Reason::CANCEL);
     }
 
     let (_response, mut next) = post();
@@ -205,6 +201,28 @@ async fn resets_of_accepted_streams_end_the_connection_too() {
     }
     assert!(resets >= 500, "after {resets} resets");
     soon(gateway.metrics.inbound.connections.all_closed()).await;
+}
+
+#[tokio::test]
+async fn calls_that_miss_their_deadline_get_a_goaway_and_an_open_stream_goes_on() {
+    let gateway = start().await;
+    let mut client = gateway.http2(gateway.connect(80).await).await;
+    let mut call = |path| client.send_request(request(path).body(()).unwrap(), true).map(|(response, _)| response);
+    let mut open = soon(call("/endless").unwrap()).await.unwrap().into_body();
+
+    let mut cancelled = 0;
+    while let Ok(response) = call("/silent") {
+        assert!(cancelled < 5000, "the connection still takes calls");
+        let _deadline = tokio::time::timeout(std::time::Duration::from_millis(1), response).await;
+        cancelled += 1;
+    }
+
+    let mut received = 0;
+    while received < 1 << 20 {
+        let length = soon(open.data()).await.unwrap().unwrap().len();
+        open.flow_control().release_capacity(length).unwrap();
+        received += length;
+    }
 }
 
 #[tokio::test]

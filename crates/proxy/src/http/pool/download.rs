@@ -6,18 +6,27 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 
+use super::sharing::Meter;
 use crate::http::failure::Failure;
 use crate::http::http2_body::Http2Body;
 use crate::http::response::BodyError;
 
-pub(crate) struct Download(pub(super) Http2Body);
+pub(crate) struct Download {
+    pub(super) body: Http2Body,
+    pub(super) meter: Meter,
+}
 
 impl Body for Download {
     type Data = Bytes;
     type Error = BodyError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        self.0.poll_frame(cx).map_err(|error| {
+        let polled = self.body.poll_frame(cx);
+        if let Poll::Ready(Some(Ok(frame))) = &polled {
+            self.meter.add(frame.data_ref().map_or(0, Bytes::len));
+        }
+
+        polled.map_err(|error| {
             // In mid-body, `NO_ERROR` would let the client take the response for complete.
             if error.is_remote() && error.is_reset() && error.reason() != Some(h2::Reason::NO_ERROR) {
                 return BodyError::Reset(error);
@@ -29,10 +38,10 @@ impl Body for Download {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.is_end_stream()
+        self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.size_hint()
+        self.body.size_hint()
     }
 }

@@ -48,7 +48,7 @@ impl Pool {
 
     async fn send(
         self: &Arc<Self>,
-        exchange: &Exchange,
+        exchange: &Arc<Exchange>,
         head: &Head,
         body: Replay,
         hop: Hop,
@@ -64,7 +64,7 @@ impl Pool {
             message::for_hop(&mut head, hop, is_https)?;
 
             // The server may be closing the other idle connections too.
-            let pooled = if was_delivered { None } else { self.take(hop, is_repeatable) };
+            let pooled = if was_delivered { None } else { self.take(hop, &exchange.client, is_repeatable) };
             let mut connection = match pooled {
                 Some(connection) => connection,
                 // A request that has crashed the application must not be handed back for the next instance.

@@ -16,12 +16,14 @@ use hyper::StatusCode;
 use hyper::body::{Body, Frame};
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, timeout_at};
 
 use super::RESPONSE_HEAD_MAX;
 use super::download::Download;
 use super::error::{HEAD_TOO_LARGE, SendError, SendErrorKind};
 use super::link::Link;
+use super::sharing::{Claims, Meter};
 use crate::head::{Head, Response};
 use crate::http::batch::Batch;
 use crate::http::exchange::Exchange;
@@ -30,12 +32,15 @@ use crate::http::message::Hop;
 use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
 use crate::http::send_backlog::SendBacklog;
-use crate::http::server::{CONNECTION_WINDOW, RESET_STREAMS_MAX, SEND_BUFFER, STREAM_WINDOW};
+use crate::http::server::{CONNECTION_WINDOW, RESET_STREAMS_MAX, SEND_BUFFER};
+use crate::http::window::INITIAL_WINDOW;
 use crate::io::socket;
 use crate::io::stream::Stream;
 
 /// The concurrent streams assumed until the server's settings arrive; the minimum that RFC 9113 recommends.
 const INITIAL_STREAMS: usize = 100;
+/// How long further requests wait for an application's settings. h2 would queue those beyond a lower limit.
+const SETTINGS_WAIT: Duration = Duration::from_secs(1);
 /// h2 ends the connection for a head far beyond this. [`RESPONSE_HEAD_MAX`] fails only the request.
 const HEADER_LIST_MAX: u32 = 1024 * 1024;
 /// How long streams outlive an outage of the network: as long as keepalive lets an idle connection.
@@ -49,6 +54,10 @@ struct Shared {
     sender: SendRequest<Bytes>,
     link: Link,
     arrivals: Arrivals,
+    claims: Arc<Claims>,
+    /// Closes when the server's settings have arrived.
+    unsettled: watch::Receiver<()>,
+    opened: Instant,
     tasks: Tasks,
 }
 
@@ -58,6 +67,7 @@ type Polled = Option<Result<Frame<Bytes>, BodyError>>;
 struct Upload {
     stream: SendStream<Bytes>,
     backlog: SendBacklog,
+    meter: Meter,
     body: RequestBody,
     /// Data that waits for the window.
     data: Option<Bytes>,
@@ -77,7 +87,7 @@ impl Http2 {
         socket::limit_unacknowledged(stream.socket(), Some(OUTAGE_MAX));
         let link = Link::new(stream, Hop::Http2);
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
+        builder.initial_window_size(INITIAL_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
         builder.initial_max_send_streams(INITIAL_STREAMS).max_send_buffer_size(SEND_BUFFER).enable_push(false);
         builder.max_header_list_size(HEADER_LIST_MAX).max_concurrent_reset_streams(RESET_STREAMS_MAX);
         // Frames in flight after a cancellation count towards both limits for the connection's life.
@@ -85,13 +95,53 @@ impl Http2 {
         // No pings: an older sidecar passes them to the application, and gRPC servers disconnect for frequent ones.
         let arrivals = Arrivals::default();
         let (io, batch) = Batch::pair(link.clone(), 0, arrivals.clone());
-        let (sender, connection) = builder.handshake(io).await.map_err(io::Error::other)?;
+        let (sender, mut connection) = builder.handshake(io).await.map_err(io::Error::other)?;
+
+        let (settling, unsettled) = watch::channel(());
+        let mut settling = Some(settling);
+        let bodies = arrivals.clone();
+        let connection = poll_fn(move |cx| {
+            let polled = Pin::new(&mut connection).poll(cx);
+            bodies.review_window(cx, |size| connection.set_initial_window_size(size));
+            if settling.is_some() && bodies.window().is_settled() {
+                settling = None;
+            }
+            polled
+        });
         tasks.spawn(async move {
             if let Err(error) = batch.drive(connection).await.and_then(|ended| ended.map_err(io::Error::other)) {
                 tracing::debug!(%error, "pooled HTTP/2 connection failed");
             }
         });
-        Ok(Self(Arc::new(Shared { sender, link, arrivals, tasks: tasks.clone() })))
+
+        Ok(Self(Arc::new(Shared {
+            sender,
+            link,
+            arrivals,
+            claims: Arc::default(),
+            unsettled,
+            opened: Instant::now(),
+            tasks: tasks.clone(),
+        })))
+    }
+
+    pub(super) fn claims(&self) -> &Claims {
+        &self.0.claims
+    }
+
+    /// Whether the server's limit of streams is still expected.
+    pub(super) fn is_unsettled(&self) -> bool {
+        self.0.unsettled.has_changed().is_ok() && self.0.opened.elapsed() < SETTINGS_WAIT
+    }
+
+    /// Completes when it no longer is. The future does not count as a stream.
+    pub(super) fn settled(&self) -> impl Future<Output = ()> + use<> {
+        let mut unsettled = self.0.unsettled.clone();
+        let deadline = self.0.opened + SETTINGS_WAIT;
+
+        async move {
+            let _either = timeout_at(deadline, unsettled.changed()).await;
+        }
     }
 
     pub(super) fn link(&self) -> &Link {
@@ -117,14 +167,14 @@ impl Http2 {
     pub(super) async fn send(
         &self,
         (head, body): (Head, RequestBody),
-        exchange: &Exchange,
+        exchange: &Arc<Exchange>,
         is_reused: bool,
     ) -> Result<Response<Download>, SendError> {
         let opened = self.0.sender.clone().send_request(head.into(), body.is_end_stream());
         let (mut response, stream) = opened.map_err(|error| SendError::new(SendErrorKind::Unprocessed, error))?;
         let mut completion = None;
         if !body.is_end_stream() {
-            let mut upload = Upload::new(stream, body);
+            let mut upload = Upload::new(stream, body, self.0.claims.meter_upload(exchange));
             // A body that has already arrived needs no task.
             if poll_fn(|cx| Poll::Ready(upload.poll(cx).is_pending())).await {
                 // Many HTTP/2 servers send no 100, and each can reset an upload that it rejects.
@@ -144,15 +194,16 @@ impl Http2 {
         if head.headers.iter().map(|(name, it)| name.as_str().len() + it.len()).sum::<usize>() > RESPONSE_HEAD_MAX {
             return Err(SendError::malformed(HEAD_TOO_LARGE));
         }
-        let body = Download(Http2Body::new(stream, &head.headers, completion, &self.0.arrivals));
+        let body = Http2Body::new(stream, &head.headers, completion, &self.0.arrivals);
+        let body = Download { body, meter: self.0.claims.meter_download(exchange) };
         Ok(Response { head: head.into(), body })
     }
 }
 
 impl Upload {
-    fn new(stream: SendStream<Bytes>, body: RequestBody) -> Self {
+    fn new(stream: SendStream<Bytes>, body: RequestBody, meter: Meter) -> Self {
         let backlog = SendBacklog::default();
-        Self { stream, backlog, body, data: None, has_begun: false, next: None, response: None, stalled: None }
+        Self { stream, backlog, meter, body, data: None, has_begun: false, next: None, response: None, stalled: None }
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -201,6 +252,7 @@ impl Upload {
             let ended = match frame.transpose().map_err(|error| error.reason())?.map(Frame::into_data) {
                 Some(Ok(data)) => {
                     let data = self.join(data, cx);
+                    self.meter.add(data.len());
                     // h2 reserves the rest when it gets the data. Reserving ahead would starve other streams.
                     self.stream.reserve_capacity(1);
                     self.data = Some(data).filter(|data| !data.is_empty());

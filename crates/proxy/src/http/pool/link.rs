@@ -120,6 +120,7 @@ impl AsyncRead for Link {
         ready!(Pin::new(&mut state.stream).poll_read(cx, space))?;
         if let Some(frames) = &mut state.filter {
             frames.mask(&mut space.filled_mut()[before..]);
+            state.is_retired |= frames.is_exhausted();
         }
         if space.filled().len() == before {
             state.end_of_stream()?;

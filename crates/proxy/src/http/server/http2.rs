@@ -23,7 +23,8 @@ use super::protocol_errors::ProtocolErrors;
 use super::pseudo_headers::PseudoHeaders;
 use super::watchdog::{Alarm, OpenStream, Watchdog};
 use super::{
-    Closing, HEAD_TIMEOUT, HTTP2_PREFACE, Incoming, RESET_STREAMS_MAX, Responding, SEND_BUFFER, STREAM_WINDOW, Server,
+    CONNECTION_WINDOW, Closing, HEAD_TIMEOUT, HTTP2_PREFACE, Incoming, RESET_STREAMS_MAX, Responding, SEND_BUFFER,
+    Server,
 };
 use crate::head::Response;
 use crate::http::batch::Batch;
@@ -34,6 +35,7 @@ use crate::http::http2_body::{Arrivals, Http2Body};
 use crate::http::message::Refused;
 use crate::http::response::{BodyError, ResponseBody};
 use crate::http::send_backlog::SendBacklog;
+use crate::http::window::{INITIAL_WINDOW, edge_window};
 use crate::io::socket;
 use crate::telemetry::metrics::count;
 use crate::telemetry::span::spawn_stream;
@@ -59,8 +61,9 @@ impl Server {
         io.filter = Some(Box::new((PseudoHeaders::new(), ProtocolErrors::default())));
         let limits = &self.client.limits;
         let watchdog = self.client.idle_timeout.map(Watchdog::new);
+        let connection_window = if self.client.is_at_edge() { edge_window() } else { CONNECTION_WINDOW };
         let mut builder = h2::server::Builder::new();
-        builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(limits.connection_window);
+        builder.initial_window_size(INITIAL_WINDOW).initial_connection_window_size(connection_window);
         builder.max_concurrent_streams(limits.streams).max_send_buffer_size(SEND_BUFFER);
         builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
         builder.max_pending_accept_reset_streams(limits.pending_resets);
@@ -77,17 +80,20 @@ impl Server {
             let mut alarms = next_alarm(false);
             loop {
                 let accepting = poll_fn(|cx| {
-                    while let Some((request, sender)) = ready!(connection.poll_accept(cx)).transpose()? {
-                        self.begin_stream((request, sender), &arrivals, watchdog.as_ref().map(Watchdog::open_stream));
+                    while let Poll::Ready(accepted) = connection.poll_accept(cx)? {
+                        let Some(stream) = accepted else { return Poll::Ready(Ok::<_, h2::Error>(())) };
+                        self.begin_stream(stream, &arrivals, watchdog.as_ref().map(Watchdog::open_stream));
                     }
-                    Poll::Ready(Ok::<_, h2::Error>(()))
+
+                    arrivals.review_window(cx, |size| connection.set_initial_window_size(size));
+                    Poll::Pending
                 });
                 tokio::select! {
                     biased;
                     ended = accepting => break ended.map_err(io::Error::other),
                     () = &mut *closing => {}
                     alarm = &mut alarms => match alarm {
-                        Alarm::Idle => alarms = next_alarm(true),
+                        Alarm::Idle | Alarm::ManyResets => alarms = next_alarm(true),
                         Alarm::Unresponsive => break Err(io::ErrorKind::TimedOut.into()),
                         Alarm::Flooded => break Err(self.report_flood()),
                     },

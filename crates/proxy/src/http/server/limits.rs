@@ -2,14 +2,10 @@
 
 use std::time::Duration;
 
-use super::CONNECTION_WINDOW;
-
 /// The limits of one connection.
 pub(crate) struct ClientLimits {
     /// The most concurrent HTTP/2 streams.
     pub(super) streams: u32,
-    /// The HTTP/2 flow control window of all streams together.
-    pub(super) connection_window: u32,
     /// h2's own limit on a request head, unless the proxy's is larger. Its refusal names no cause, and a head far
     /// beyond it ends the connection with all its streams.
     pub(super) header_list: usize,
@@ -34,7 +30,6 @@ impl ClientLimits {
     /// For the local application and for other proxies.
     pub(crate) const MESH: Self = Self {
         streams: 1024,
-        connection_window: CONNECTION_WINDOW,
         header_list: 256 * 1024,
         // One pooled connection carries the cancellations of many clients.
         pending_resets: 16 * 1024,
@@ -46,7 +41,6 @@ impl ClientLimits {
     /// For the clients of a gateway.
     pub(crate) const EDGE: Self = Self {
         streams: 128,
-        connection_window: 1024 * 1024,
         header_list: 64 * 1024,
         // A browser that leaves a page cancels all its streams at once.
         pending_resets: 256,

@@ -15,8 +15,10 @@ use crate::io::wake_filter::when_woken;
 const GOAWAY_GRACE: Duration = Duration::from_secs(10);
 /// A stream that the client cancels within this time, and before its response, counts as a rapid reset.
 const RAPID: Duration = Duration::from_secs(1);
-/// A rapid reset adds two to a connection's debt, and any other stream takes one off. This much ends the connection.
-const RESET_DEBT_MAX: u32 = 1000;
+/// A rapid reset adds two to a connection's debt, and any other stream takes one off. This much causes a GOAWAY.
+const RESET_DEBT_HIGH: u32 = 1000;
+/// This much ends the connection. A client that obeys the GOAWAY has too few streams left to reach it.
+const RESET_DEBT_MAX: u32 = 2000;
 
 /// Why a connection must end.
 pub(super) enum Alarm {
@@ -24,7 +26,9 @@ pub(super) enum Alarm {
     Idle,
     /// It is still open and idle after a GOAWAY.
     Unresponsive,
-    /// Its client has made too many rapid resets.
+    /// Its client has made many rapid resets, as when a slow backend makes calls miss their deadline.
+    ManyResets,
+    /// Its client has gone on with them.
     Flooded,
 }
 
@@ -54,13 +58,15 @@ impl Watchdog {
         Arc::new(Self { idle_timeout, state, flooded: Notify::new() })
     }
 
-    /// The next alarm. `is_closing` says that [`Alarm::Idle`] was raised before.
+    /// The next alarm. `is_closing` says that an earlier one has caused a GOAWAY.
     pub(super) fn alarm(&self, is_closing: bool) -> Boxed<'_, Alarm> {
         let (grace, alarm) =
             if is_closing { (GOAWAY_GRACE, Alarm::Unresponsive) } else { (Duration::ZERO, Alarm::Idle) };
         Box::pin(when_woken(Box::pin(async move {
             tokio::select! {
-                () = self.flooded.notified() => Alarm::Flooded,
+                () = self.flooded.notified() => {
+                    if self.state.lock().reset_debt >= RESET_DEBT_MAX { Alarm::Flooded } else { Alarm::ManyResets }
+                }
                 () = self.idle_for(self.idle_timeout + grace) => alarm,
             }
         })))
@@ -96,7 +102,7 @@ impl Drop for OpenStream {
         state.open -= 1;
         state.last_closed = now;
         state.reset_debt = state.reset_debt.saturating_add_signed(if is_rapid_reset { 2 } else { -1 });
-        if state.reset_debt >= RESET_DEBT_MAX {
+        if state.reset_debt >= RESET_DEBT_HIGH {
             self.watchdog.flooded.notify_one();
         }
     }

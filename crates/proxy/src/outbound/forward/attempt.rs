@@ -9,6 +9,7 @@ use hyper::StatusCode;
 use lictor_identity::SpiffeId;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::observation::{Observation, PendingStatus};
 use super::{Choice, Forward};
 use crate::head::{Head, Response};
 use crate::http::failure::Failure;
@@ -18,6 +19,7 @@ use crate::http::pool::{Connection, Delivery, Link, Pool, SendError, SendErrorKi
 use crate::outbound::balance::{Backend, Endpoint, Load, Pick, Target};
 use crate::outbound::connector::Destination;
 use crate::outbound::dialer::ConnectError;
+use crate::outbound::probe;
 use crate::outbound::rejections::Symptom;
 
 /// How often a request checks whether its instance's host has acknowledged it, until it has.
@@ -31,6 +33,7 @@ pub(super) struct UpstreamResponse {
     pub(super) response: Response<UpstreamBody>,
     pub(super) connection: Connection,
     pub(super) load: Load,
+    pub(super) status: Option<PendingStatus>,
     /// Whether the request was handed back.
     pub(super) is_unprocessed: bool,
 }
@@ -75,7 +78,8 @@ impl Forward<'_> {
 
         let pick = Pick { avoided: tried, excluded: skipped, hash: self.hash, ..connector.pick(destination) };
         let (mut target, endpoint) = self.choose(backend, pick).ok_or(Failure::NoInstance)?;
-        let pooled = if may_reuse { self.pool(&endpoint).take(self.hop, self.is_repeatable()) } else { None };
+        let pooled =
+            if may_reuse { self.pool(&endpoint).take(self.hop, &exchange.client, self.is_repeatable()) } else { None };
         if target.id.peer.is_some() {
             // A load balancer or our own gateway may spread the connections over the peer's gateways.
             endpoint.pool().close_unverified();
@@ -106,11 +110,12 @@ impl Forward<'_> {
 
         let head = self.head_for(endpoint)?;
         let link = connection.link().clone();
+        let mut observation = Observation::begin(target, endpoint, exchange);
         let sent = tokio::select! {
             biased;
             sent = connection.send(head, self.body.attempt(self.hop), exchange) => sent,
-            error = self.abandoned(&link, endpoint, backend, pick) => {
-                connector.observe_failure(target, endpoint, "reset");
+            error = self.abandoned(&link, endpoint, backend, pick, &mut observation) => {
+                observation.failed("reset");
                 tried.push(Arc::clone(endpoint));
                 return Ok((target, Err(error)));
             }
@@ -118,11 +123,22 @@ impl Forward<'_> {
 
         match sent {
             Ok(mut response) => {
-                let is_unprocessed = self.observe_response(&mut response, &link, target, endpoint);
-                Ok((target, Ok(UpstreamResponse { response, connection, load, is_unprocessed })))
+                let hand_back = self.inspect(&mut response, &link, target);
+                let mut status = None;
+                match hand_back {
+                    // One empty route must not eject the gateway for the others.
+                    Some(HandBack::Empty) => drop(observation),
+                    Some(HandBack::Unreachable) => observation.failed("5xx"),
+                    None => {
+                        status = observation.responded(&response.head, self.hop == Hop::Http2, &destination.backend)
+                    }
+                }
+
+                let is_unprocessed = hand_back.is_some();
+                Ok((target, Ok(UpstreamResponse { response, connection, load, status, is_unprocessed })))
             }
             Err(sent) => {
-                self.observe_error(&sent, connection.is_reused, (target, endpoint), tried)?;
+                self.observe_error(&sent, connection.is_reused, (target, endpoint), observation, tried)?;
                 Ok((target, Err(AttemptError::Send(sent.kind))))
             }
         }
@@ -141,32 +157,18 @@ impl Forward<'_> {
         Ok(head)
     }
 
-    /// Counts a response for outlier detection. Returns whether the request was handed back.
-    fn observe_response(
-        &self,
-        response: &mut Response<UpstreamBody>,
-        link: &Link,
-        target: &Target,
-        endpoint: &Arc<Endpoint>,
-    ) -> bool {
+    /// Logs a denial. Returns why the request was handed back, if it was.
+    fn inspect(&self, response: &mut Response<UpstreamBody>, link: &Link, target: &Target) -> Option<HandBack> {
         let is_peer = target.id.peer.is_some();
         // A gRPC error has the status 200.
         let may_be_error = self.hop == Hop::Http2 || response.head.status.is_server_error();
         let hand_back = if is_peer || may_be_error { hand_back::take(&mut response.head.headers, link) } else { None };
 
-        match hand_back {
-            // One empty route must not eject the gateway for the others.
-            Some(HandBack::Empty) => {}
-            Some(HandBack::Unreachable) => self.connector.observe_failure(target, endpoint, "5xx"),
-            None if response.head.status.is_server_error() => self.connector.observe_failure(target, endpoint, "5xx"),
-            None => target.observe_success(endpoint),
-        }
-
         if self.is_forbidden(response) && !target.id.service.is_empty() {
             self.connector.dialer.log_rejection(&target.id.service, !is_peer, Symptom::Forbidden);
         }
 
-        hand_back.is_some()
+        hand_back
     }
 
     /// Whether `response` has the status with which a destination's proxy denies a request.
@@ -186,6 +188,7 @@ impl Forward<'_> {
         sent: &SendError,
         is_reused: bool,
         (target, endpoint): (&Target, &Arc<Endpoint>),
+        observation: Observation<'_>,
         tried: &mut Vec<Arc<Endpoint>>,
     ) -> Result<(), Failure> {
         // A request body that broke off is not the instance's fault.
@@ -198,7 +201,7 @@ impl Forward<'_> {
         // A server may close an idle connection at any time.
         let is_expected = is_reused && sent.kind.allows_resend(&self.request.head.method);
         if !is_expected {
-            self.connector.observe_failure(target, endpoint, "reset");
+            observation.failed("reset");
         }
 
         // A closed connection is no reason to take a key from its instance.
@@ -245,11 +248,11 @@ impl Forward<'_> {
         endpoint: &Arc<Endpoint>,
         backend: &Backend,
         pick: Pick<'_>,
+        observation: &mut Observation<'_>,
     ) -> AttemptError {
-        let lost = || self.lost(link, endpoint, backend, pick);
         let can_move = match self.request.retry.and_then(|policy| policy.attempt_timeout) {
-            Some(limit) => Box::pin(timeout(limit, lost())).await.ok(),
-            None => Some(lost().await),
+            Some(limit) => Box::pin(timeout(limit, self.lost(link, endpoint, backend, pick, observation))).await.ok(),
+            None => Some(self.lost(link, endpoint, backend, pick, observation).await),
         };
 
         can_move.map_or(AttemptError::Timeout, |can_move| AttemptError::Lost { can_move })
@@ -257,7 +260,14 @@ impl Forward<'_> {
 
     /// Completes if the host of `endpoint` does not acknowledge the request, with whether another instance can take it.
     /// The connection's other streams go on, because the network may come back.
-    async fn lost(&self, link: &Link, endpoint: &Arc<Endpoint>, backend: &Backend, pick: Pick<'_>) -> bool {
+    async fn lost(
+        &self,
+        link: &Link,
+        endpoint: &Arc<Endpoint>,
+        backend: &Backend,
+        pick: Pick<'_>,
+        observation: &mut Observation<'_>,
+    ) -> bool {
         // The host may have received the request. In HTTP/2 it may also still get it after the outage, and a late write
         // would undo newer ones.
         let method = &self.request.head.method;
@@ -271,8 +281,9 @@ impl Forward<'_> {
                 Delivery::Acknowledged => {
                     // A frozen proxy's kernel acknowledges too, and so does a load balancer before a lost gateway.
                     if self.crosses_clusters(backend) && !link.is_receiving() {
-                        endpoint.pool().renew();
+                        self.suspect_freeze(endpoint, backend);
                     }
+                    Box::pin(observation.follow(waited)).await;
                     return pending().await;
                 }
                 Delivery::InFlight => continue,
@@ -297,15 +308,27 @@ impl Forward<'_> {
         }
     }
 
+    /// Makes the next requests to `endpoint` begin with a handshake, unless it is only slow.
+    fn suspect_freeze(&self, endpoint: &Arc<Endpoint>, backend: &Backend) {
+        let target = backend.target_of(endpoint);
+        if self.is_remote(target) {
+            // Behind a load balancer, a probe may reach another gateway than the pooled connections do.
+            endpoint.pool().renew();
+        } else {
+            probe::renew_unless_responsive(self.connector.dialer, &target.id, endpoint);
+        }
+    }
+
     /// Whether the request has come from another cluster, or may go to one.
     fn crosses_clusters(&self, backend: &Backend) -> bool {
+        self.is_at_mesh_gateway || backend.targets.iter().any(|target| self.is_remote(target))
+    }
+
+    fn is_remote(&self, target: &Target) -> bool {
         let own = self.connector.dialer.credentials.current();
         let Some(SpiffeId::Service { datacenter, .. }) = own.as_ref().map(|own| own.id()) else { return false };
-        let is_remote = |target: &Target| {
-            !target.id.datacenter.is_empty() && !target.id.datacenter.eq_ignore_ascii_case(datacenter.as_str())
-        };
 
-        self.is_at_mesh_gateway || backend.targets.iter().any(is_remote)
+        !target.id.datacenter.is_empty() && !target.id.datacenter.eq_ignore_ascii_case(datacenter.as_str())
     }
 
     async fn connect(
@@ -316,6 +339,7 @@ impl Forward<'_> {
         may_reuse: bool,
     ) -> Result<(Connection, Load), ConnectError> {
         let hop = self.hop;
+        let client = &self.request.exchange.client;
         let tasks = &self.connector.dialer.tasks;
 
         self.connector
@@ -323,10 +347,10 @@ impl Forward<'_> {
                 let pool = self.pool(&endpoint);
                 Box::pin(async move {
                     // After a failure this is another endpoint, which may have an idle connection.
-                    if may_reuse && let Some(connection) = pool.take(hop, self.is_repeatable()) {
+                    if may_reuse && let Some(connection) = pool.take(hop, client, self.is_repeatable()) {
                         return Ok(connection);
                     }
-                    pool.connect(hop, dial, tasks).await
+                    pool.connect(hop, client, dial, tasks).await
                 })
             })
             .await

@@ -34,11 +34,11 @@ pub(super) struct Call {
     pub(super) at_client: RecvStream,
 }
 
-pub(super) async fn soon<T>(future: impl Future<Output = T>) -> T {
+pub(in crate::tests) async fn soon<T>(future: impl Future<Output = T>) -> T {
     timeout(LIMIT, future).await.expect("it happens in time")
 }
 
-pub(super) async fn connect(mesh: &Mesh) -> SendRequest<Bytes> {
+pub(in crate::tests) async fn connect(mesh: &Mesh) -> SendRequest<Bytes> {
     let stream = TcpStream::connect(mesh.local).await.unwrap();
     stream.set_nodelay(true).unwrap();
     let mut builder = h2::client::Builder::new();
@@ -74,10 +74,13 @@ pub(super) async fn receive(stream: &mut RecvStream, length: usize) -> Vec<Bytes
 }
 
 impl Application {
-    async fn accept(mesh: &Mesh) -> Self {
+    pub(super) async fn accept(mesh: &Mesh) -> Self {
+        Self::accept_with(mesh, h2::server::Builder::new()).await
+    }
+
+    pub(super) async fn accept_with(mesh: &Mesh, mut builder: h2::server::Builder) -> Self {
         let ((sender, requests), tasks, stream) = (mpsc::channel(1024), Tasks::new(), mesh.accept().await);
         stream.set_nodelay(true).unwrap();
-        let mut builder = h2::server::Builder::new();
         builder.initial_connection_window_size(1 << 30).max_local_error_reset_streams(None);
         let mut connection = builder.handshake(stream).await.unwrap();
         tasks.spawn(async move {
@@ -88,11 +91,11 @@ impl Application {
         Self { requests, tasks }
     }
 
-    async fn next(&mut self) -> Received {
+    pub(super) async fn next(&mut self) -> Received {
         soon(self.requests.recv()).await.expect("the connection stays open")
     }
 
-    async fn respond(&mut self, (response, to_server): (ResponseFuture, SendStream<Bytes>)) -> Call {
+    pub(super) async fn respond(&mut self, (response, to_server): (ResponseFuture, SendStream<Bytes>)) -> Call {
         let (request, mut reply) = self.next().await;
         let head = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
         let to_client = reply.send_response(head, false).unwrap();
