@@ -1,5 +1,6 @@
 //! Child processes other than agents.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read, Seek};
 use std::net::SocketAddr;
@@ -63,6 +64,22 @@ impl Process {
         let kib =
             status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse().ok());
         kib.unwrap_or(0_u64) / 1024
+    }
+
+    /// Returns the MiB that wait in the queues of its IPv4 TCP sockets.
+    pub fn socket_mib(&self) -> u64 {
+        let descriptors = std::fs::read_dir(format!("/proc/{}/fd", self.child.id())).into_iter().flatten().flatten();
+        let open = BTreeSet::from_iter(descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok()));
+
+        let mut bytes = 0;
+        for line in std::fs::read_to_string("/proc/net/tcp").expect("the table of sockets").lines() {
+            if let [_, _, _, _, queues, _, _, _, _, inode, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
+                && open.contains(&PathBuf::from(format!("socket:[{inode}]")))
+            {
+                bytes += queues.split(':').filter_map(|queue| u64::from_str_radix(queue, 16).ok()).sum::<u64>();
+            }
+        }
+        bytes >> 20
     }
 }
 

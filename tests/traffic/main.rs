@@ -8,6 +8,7 @@ mod process;
 mod servers;
 mod small_frames;
 mod soak;
+mod twin;
 
 /// Returns the number in the environment variable `name`, if it is set.
 fn setting(name: &str) -> Option<u64> {

@@ -108,9 +108,10 @@ pub(crate) fn traffic(context: &Context) -> Result<Outcome> {
     install::python_packages(&requirements, &workspace.cache.join("traffic/python"))?;
 
     let tests = libtest::list(&mut system_test(context, "traffic")?)?;
-    // The soak needs most of a core, and the failover test starts several clusters.
-    let (alone, concurrent): (Vec<_>, Vec<_>) =
-        tests.into_iter().partition(|name| name.starts_with("soak::") || name.starts_with("failover::"));
+    // The soak and the twins need most of a core, and the failover test starts several clusters.
+    let (alone, concurrent): (Vec<_>, Vec<_>) = tests
+        .into_iter()
+        .partition(|name| ["soak::", "twin::", "failover::"].iter().any(|prefix| name.starts_with(prefix)));
 
     // This level is in the waiting lane, so no other test runs now.
     let _timed = lanes::timed();

@@ -1,0 +1,127 @@
+//! Draws a load, its programs and its path from a seed.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use lictor_runtime::{Rng, SeededRng};
+
+use super::link::Shape;
+use crate::process::{build_go, source};
+
+/// In milliseconds. It outlasts a seed.
+const FOREVER: usize = 600_000;
+
+static GO_LOAD: LazyLock<PathBuf> = LazyLock::new(|| build_go("twin/go", ".", "load"));
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Scenario {
+    pub(super) protocol: &'static str,
+    pub(super) client: Program,
+    pub(super) server: Program,
+    pub(super) path: Path,
+    pub(super) link: Shape,
+    pub(super) load: Load,
+    /// Another client, whose calls never finish.
+    pub(super) neighbour: Option<Load>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Program {
+    Go,
+    Node,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Path {
+    /// The link is between two sidecars.
+    Sidecars,
+    /// The link is between the client and an ingress gateway.
+    Gateway,
+    /// The link is before the mesh gateway of a peer.
+    Peering,
+}
+
+/// The arguments that `go/main.go` describes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Load {
+    pub(super) rounds: usize,
+    pub(super) calls: usize,
+    pub(super) upload: usize,
+    pub(super) download: usize,
+    pub(super) hold_ms: usize,
+    pub(super) pause_ms: usize,
+}
+
+impl Load {
+    pub(super) const SMALL: Self = Self { rounds: 1, calls: 1, upload: 100, download: 100, hold_ms: 0, pause_ms: 0 };
+    pub(super) const UNREAD_UPLOADS: Self = Self { calls: 6, upload: 4_000_000, hold_ms: FOREVER, ..Self::SMALL };
+    pub(super) const UNREAD_DOWNLOADS: Self =
+        Self { calls: 40, download: 20_000_000, pause_ms: FOREVER, ..Self::SMALL };
+}
+
+fn pick<T: Copy>(rng: &SeededRng, choices: &[T]) -> T {
+    choices[rng.below(choices.len() as u64) as usize]
+}
+
+impl Scenario {
+    pub(super) fn draw(seed: u64) -> Self {
+        let rng = &SeededRng::new(seed);
+        let protocol = pick(rng, &["tcp", "http", "http2", "http2", "grpc", "grpc"]);
+        let programs = if protocol.starts_with("http") { &[Program::Go, Program::Node][..] } else { &[Program::Go] };
+        let [client, server] = [(); 2].map(|()| pick(rng, programs));
+        let round_trip = Duration::from_millis(pick(rng, &[0, 0, 30, 300]));
+        let link = Shape { round_trip, is_narrow: rng.below(4) == 0 };
+
+        // What the direct twin moves in a few seconds. Node's HTTP/2 has a window of 64 KiB.
+        let has_small_window = protocol == "http2" && [client, server].contains(&Program::Node);
+        let volume = match round_trip.as_millis() {
+            300 if has_small_window => 500_000,
+            30 if has_small_window => 4_000_000,
+            _ if link.is_narrow => 4_000_000,
+            300 => 10_000_000,
+            30 => 50_000_000,
+            _ => 500_000_000,
+        };
+        let calls = pick(rng, &[1, 16, 100, 500, 500]);
+        let size = pick(rng, &[20_000, 1_000_000, 1_000_000, 4_000_000]).min(volume / calls);
+        let (upload, download) = pick(rng, &[(100, size), (100, size), (size, 100), (size / 2, size / 2)]);
+        let hold_ms = pick(rng, &[0, 0, 1000]);
+        let load = Load { rounds: 1, calls, upload, download, hold_ms, pause_ms: pick(rng, &[0, 0, 50]) };
+
+        // On a narrow link, a neighbour would take the bandwidth of both twins.
+        let neighbour = pick(rng, &[None, None, Some(Load::UNREAD_UPLOADS), Some(Load::UNREAD_DOWNLOADS)]);
+        let neighbour = neighbour.filter(|_| !link.is_narrow);
+        let path = pick(rng, &[Path::Sidecars, Path::Sidecars, Path::Gateway, Path::Peering]);
+        Self { protocol, client, server, path, link, load, neighbour }
+    }
+
+    pub(super) fn serve(&self, address: SocketAddr) -> Command {
+        let mut command = self.server.command();
+        command.args(["serve", self.protocol, &address.to_string()]);
+        command
+    }
+
+    pub(super) fn call(&self, address: SocketAddr, load: Load) -> Command {
+        let Load { rounds, calls, upload, download, hold_ms, pause_ms } = load;
+
+        let mut command = self.client.command();
+        command.args(["call", self.protocol, &address.to_string()]);
+        command.args([rounds, calls, upload, download, hold_ms, pause_ms].map(|number| number.to_string()));
+        command
+    }
+}
+
+impl Program {
+    fn command(self) -> Command {
+        if self == Self::Go {
+            return Command::new(&*GO_LOAD);
+        }
+
+        let mut node = Command::new("node");
+        node.arg(source("twin/load.mjs"));
+        node
+    }
+}
