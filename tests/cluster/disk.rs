@@ -59,6 +59,14 @@ impl Disk {
         }
     }
 
+    /// Fills all but `bytes`, so that a larger file fails in its middle.
+    pub(crate) fn fill_all_but(&self, bytes: u64) {
+        let usage = rustix::fs::statvfs(&self.0).expect("a mounted file system");
+        let ballast = File::create(self.0.join("ballast")).expect("a file");
+        let length = usage.f_bavail * usage.f_frsize - bytes;
+        rustix::fs::fallocate(ballast, rustix::fs::FallocateFlags::empty(), 0, length).expect("the space is free");
+    }
+
     /// Frees the space taken by `fill`.
     pub(crate) fn free(&self) {
         std::fs::remove_file(self.0.join("ballast")).expect("the ballast file is deleted");

@@ -178,6 +178,32 @@ async fn lost_check_and_set_logs_no_value() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_outlives_a_snapshot_that_fills_its_disk_midway() {
+    let mut cluster = TestCluster::start(1).await;
+    let disks = match Disk::under_servers(&mut cluster, 256 * MIB).await {
+        Ok(disks) => disks,
+        Err(reason) => return skipped("small disks", &reason),
+    };
+    let server = &cluster.servers[0];
+    let client = server.client();
+    let write = async |key: usize| client.put_bytes(&format!("/v1/kv/{key}"), &[], vec![1; RING_BYTES].into()).await;
+    for key in 0..10 {
+        write(key).await.expect("a write");
+    }
+
+    disks[0].fill_all_but(MIB);
+    eventually("a snapshot fails", START_LIMIT, async || {
+        let written = write(0).await;
+        if server.log().contains("failed to write a Raft snapshot") { Ok(()) } else { Err(format!("{written:?}")) }
+    })
+    .await;
+    assert_eq!(client.get_bytes("/v1/kv/9", &[("raw", "")]).await.expect("a read").0.len(), RING_BYTES);
+
+    disks[0].free();
+    eventually("writes go on", START_LIMIT, || write(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_and_large_log_each_cause_a_snapshot() {
     let cluster = TestCluster::start(3).await;
     let client = cluster.client.client();

@@ -150,7 +150,10 @@ impl Store {
     }
 
     fn write_to(&self, to: &mut dyn io::Write, wording: Wording) -> io::Result<()> {
-        self.write(&mut Encoder::new(Writer::new(to)), wording).map_err(io::Error::other)
+        self.write(&mut Encoder::new(Writer::new(to)), wording).map_err(|error| {
+            // A server survives a full disk, which it knows by the kind.
+            io::Error::new(error.as_write().map_or(io::ErrorKind::Other, io::Error::kind), error)
+        })
     }
 
     /// Adds the rows of a snapshot, or of one part, to this state.
