@@ -26,6 +26,7 @@ mod plan;
 mod record;
 mod registrations;
 mod release;
+mod replaced;
 mod snapshot;
 mod switch;
 mod undo;
@@ -223,8 +224,8 @@ impl Adoption<'_> {
     fn summary(&self) -> String {
         format!(
             "Datacenter {} serves the clients of the release {}.\nConsul's servers still run, fenced, so that {} can go \
-             back; 'kubectl exec' into them shows old data. Do not upgrade or uninstall that release as it is: it still owns the Services. See \"Remove Consul\" \
-             in the manual.",
+             back; 'kubectl exec' into them shows old data. Do not upgrade or uninstall that release as it is: it still \
+             owns the Services, and any CRDs with all their resources. See \"Remove Consul\" in the manual.",
             self.datacenter,
             self.release.name,
             self.undo_command()

@@ -72,6 +72,7 @@ pub(crate) fn guide_moves_vault_with_acls(Fixture { harness, .. }: &Fixture) -> 
 /// Without ACLs. The command is killed after each step, and each time undone.
 pub(crate) fn undo_follows_every_step(Fixture { harness, .. }: &Fixture) -> Outcome {
     let addresses = setup::install(harness, false)?;
+    stops_for_an_intention(harness)?;
 
     for (number, step) in STEPS.iter().enumerate() {
         let run = format!("undo-{number}");
@@ -200,6 +201,12 @@ fn reset(harness: &Harness, addresses: &Addresses) -> Outcome {
     setup::wait_for_consul(harness, addresses)?;
     // The contenders of the run before have left their session.
     addresses.call(harness, "DELETE /v1/kv/leader", "").map(drop)
+}
+
+fn stops_for_an_intention(harness: &Harness) -> Outcome {
+    shell(harness, "kubectl-lictor run -n consul -- intention create -deny web db")?;
+    crate::plugin::check(harness, "adopt -n consul --yes", 2, "service-intentions for db")?;
+    shell(harness, "kubectl-lictor run -n consul -- intention delete web db").map(drop)
 }
 
 fn stops_for_a_network_policy(harness: &Harness) -> Outcome {

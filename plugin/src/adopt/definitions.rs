@@ -46,7 +46,8 @@ fn advice(definitions: &[Definition], release: &str, namespace: &str) -> Option<
     }
 
     Some(format!(
-        "a change of the release can delete its CRDs, and all their resources in the cluster: {}",
+        "a change of the release can delete its CRDs, and all their resources in the cluster; this protects \
+         them, except from 'helm uninstall': {}",
         commands.join(" && ")
     ))
 }

@@ -11,9 +11,9 @@ use kube::{Api, ResourceExt};
 use serde_json::Value;
 
 use super::agent::{Agent, each};
-use super::contents::{Contents, Kind, string};
+use super::contents::{Contents, string};
 use super::snapshot::{Inspection, Snapshot};
-use super::{Adoption, callers, definitions, gitops, locks, obstacles, overrides, registrations};
+use super::{Adoption, callers, definitions, gitops, locks, obstacles, overrides, registrations, replaced};
 use crate::cluster::list;
 use crate::output::{counted, some_of};
 use crate::servers::Servers;
@@ -162,10 +162,7 @@ impl Plan {
             Err(error) => self.obstacles.push(error.to_string()),
         }
 
-        let lictor = Contents::read_lictor(&Servers::connect(cluster, datacenter).await?.client).await?;
-        let own = [(Kind::Key, "key"), (Kind::Service, "service instance"), (Kind::Policy, "ACL rule set")];
-        let own = own.into_iter().filter(|(kind, _)| lictor.count(*kind) > 0);
-        let own = Vec::from_iter(own.map(|(kind, noun)| counted(lictor.count(kind), noun))).join(", ");
+        let own = replaced::describe(&Servers::connect(cluster, datacenter).await?).await?;
         if !own.is_empty() {
             if flags.replace {
                 lines.push(format!("Deleted from {datacenter}: {own}"));
