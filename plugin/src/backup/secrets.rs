@@ -125,7 +125,12 @@ async fn manifest(cluster: &Cluster, datacenter: &Datacenter) -> Result<Value> {
 /// The metadata without what ties an object to this cluster, and without confirmations, which are for one event.
 fn portable(metadata: &ObjectMeta) -> ObjectMeta {
     let mut annotations = metadata.annotations.clone().unwrap_or_default();
-    annotations.retain(|key, _| key.starts_with("lictor.dev/") && !key.starts_with("lictor.dev/confirm"));
+    // A pruning tool finds the restored object by its labels.
+    let protection = lictor_crds::pruning::protection(&annotations);
+    annotations.retain(|key, _| {
+        protection.contains_key(key) || key.starts_with("lictor.dev/") && !key.starts_with("lictor.dev/confirm")
+    });
+
     ObjectMeta {
         name: metadata.name.clone(),
         namespace: metadata.namespace.clone(),
@@ -161,6 +166,12 @@ mod tests {
             json!({"name": name, "namespace": "consul", "annotations": annotations, "ownerReferences": [owner]});
         let secret = json!({"metadata": metadata, "data": {"key": "dA=="}});
         api.hold(&format!("/api/v1/namespaces/consul/secrets/{name}"), secret);
+    }
+
+    #[test]
+    fn protection_against_pruning_is_saved() {
+        let metadata = json!({"annotations": {"argocd.argoproj.io/sync-options": "Prune=false"}});
+        assert_eq!(json!(portable(&serde_json::from_value(metadata.clone()).unwrap())), metadata);
     }
 
     #[tokio::test]
