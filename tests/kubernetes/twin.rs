@@ -19,7 +19,7 @@ use std::{
 };
 
 use lictor_tests::{released::V0_5_0, size::sized};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use serde_json::json;
 
 use self::{events::Event, scenario::Scenario, side::Side};
@@ -128,10 +128,16 @@ fn run_all(harness: &Harness, seeds: Range<u64>, report: impl FnMut(u64, Outcome
     let remaining = Mutex::new(seeds);
     let report = Mutex::new(report);
     let next = || remaining.lock().next();
+    let node = RwLock::new(());
 
     let work = || {
         while let Some(seed) = next() {
-            if let Some(result) = run(harness, seed).transpose()
+            let scenario = Scenario::generate(seed);
+            // Beside other seeds, the scheduler would find no CPU for it on a node with two cores.
+            let _exclusive = scenario.requests_much_cpu().then(|| node.write());
+            let _shared = (!scenario.requests_much_cpu()).then(|| node.read());
+
+            if let Some(result) = run(harness, seed, &scenario).transpose()
                 && report.lock()(seed, result).is_break()
             {
                 *remaining.lock() = Range::default();
@@ -146,15 +152,14 @@ fn run_all(harness: &Harness, seeds: Range<u64>, report: impl FnMut(u64, Outcome
 }
 
 /// Returns the first fault of a seed. An error means that the test or the plain twin has failed.
-fn run(harness: &Harness, seed: u64) -> Outcome<Option<Fault>> {
-    let scenario = Scenario::generate(seed);
+fn run(harness: &Harness, seed: u64, scenario: &Scenario) -> Outcome<Option<Fault>> {
     harness.log(&format!("seed {seed}: {scenario:?}"));
     let twins = [
-        Side::new(harness, &scenario, format!("meshed-{seed}"), Some(DATACENTERS[0]))?,
-        Side::new(harness, &scenario, format!("plain-{seed}"), None)?,
+        Side::new(harness, scenario, format!("meshed-{seed}"), Some(DATACENTERS[0]))?,
+        Side::new(harness, scenario, format!("plain-{seed}"), None)?,
     ];
 
-    let result = first_fault(&twins, &scenario);
+    let result = first_fault(&twins, scenario);
     match &result {
         Ok(None) => harness.log(&format!("seed {seed}: the twins agree")),
         Ok(Some(fault)) => harness.log(&format!("seed {seed}: {fault}")),

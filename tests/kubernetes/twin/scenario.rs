@@ -114,6 +114,11 @@ impl Scenario {
         scenario
     }
 
+    /// In a Guaranteed pod, the sidecar too requests its limit.
+    pub(super) fn requests_much_cpu(&self) -> bool {
+        matches!(self.resources, Resources::Guaranteed)
+    }
+
     /// The cluster has one node.
     pub(super) fn replicas(&self) -> usize {
         if self.kind == "DaemonSet" { 1 } else { 2 }
