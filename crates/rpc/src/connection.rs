@@ -420,6 +420,8 @@ pub async fn serve_connection<H: Handler>(
         // The Date header is unused and would make runs nondeterministic.
         .auto_date_header(false)
         .max_concurrent_streams(CONCURRENT_CALLS_MAX)
+        // Every call may time out while this process is paused.
+        .max_pending_accept_reset_streams(CONCURRENT_CALLS_MAX as usize)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     let over = async {

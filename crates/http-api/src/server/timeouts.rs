@@ -246,6 +246,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn requests_that_time_out_during_a_pause_leave_their_connection_open() {
+        let tasks = Tasks::new();
+        let mut stream = connect(&tasks);
+
+        // The preface, SETTINGS, and sixty requests with their resets: all that a paused server finds in its socket.
+        let mut frames = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+        for id in (1..120).step_by(2) {
+            frames.extend([0, 0, 3, 1, 5, 0, 0, 0, id, 0x82, 0x86, 0x84]);
+            frames.extend([0, 0, 4, 3, 0, 0, 0, 0, id, 0, 0, 0, 8]);
+        }
+        stream.write_all(&frames).await.unwrap();
+
+        let mut received = Vec::new();
+        let closed = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut received)).await;
+        assert!(closed.is_err(), "{}", received.escape_ascii());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn silent_connection_times_out() {
         let tasks = Tasks::new();
         let mut idle = connect(&tasks);

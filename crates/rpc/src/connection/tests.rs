@@ -3,6 +3,7 @@
 use lictor_types::command::KvCommand;
 use lictor_types::rpc::{Operation, Report, RequestBody, WriteRequest};
 use lictor_types::{Command, Credential, KvVerb};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tracing::{Dispatch, Level};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
@@ -32,7 +33,7 @@ struct Log(Arc<parking_lot::Mutex<Vec<u8>>>);
 
 impl io::Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().write(bytes)
+        io::Write::write(&mut *self.0.lock(), bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -149,4 +150,24 @@ async fn unreachable_address_is_a_dial_error() {
     let error = RpcConnection::connect(&network.transport(), "nobody:1", &tasks).await.err().unwrap();
     assert!(error.to_string().starts_with("rpc error getting client: failed to get conn: "), "{error}");
     assert_eq!(error.into_refusal().kind, ErrorKind::NoLeader);
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_time_out_during_a_pause_leave_their_connection_open() {
+    let tasks = Tasks::new();
+    let network = Network::default();
+    network.serve("server:1", PeerIdentity::Server, Arc::new(Echo), &tasks);
+    let mut stream = network.transport().dial("server:1", "").await.unwrap();
+
+    // The preface, SETTINGS, and sixty requests with their resets: all that a paused server finds in its socket.
+    let mut frames = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+    for id in (1..120).step_by(2) {
+        frames.extend([0, 0, 3, 1, 5, 0, 0, 0, id, 0x82, 0x86, 0x84]);
+        frames.extend([0, 0, 4, 3, 0, 0, 0, 0, id, 0, 0, 0, 8]);
+    }
+    stream.write_all(&frames).await.unwrap();
+
+    let mut received = Vec::new();
+    let closed = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut received)).await;
+    assert!(closed.is_err(), "{}", received.escape_ascii());
 }
