@@ -281,8 +281,7 @@ impl Inbound {
             self.drain.clone(),
             edge,
             (own.id(), &peer, stream.peer_certificates()),
-            // Only the sidecar of a pod hands requests back.
-            self.ports.health.as_ref().and_then(|_| session_secret(&stream)),
+            session_secret(&stream),
         );
         let server = Server {
             handler: Arc::new(handler),

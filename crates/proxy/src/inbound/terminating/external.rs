@@ -20,7 +20,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 
 use crate::head::Head;
 use crate::http::message::Hop;
-use crate::http::pool::{APPLICATION_IDLE, Pool};
+use crate::http::pool::Pool;
 use crate::io::socket;
 use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
 
@@ -105,13 +105,13 @@ impl PartialEq for Origination {
 
 impl External {
     pub(super) fn new(resolver: Resolver) -> Self {
-        let current = ArcSwap::from_pointee((ExternalPlan::default(), Pool::new(APPLICATION_IDLE)));
+        let current = ArcSwap::from_pointee((ExternalPlan::default(), Pool::per_caller()));
         Self { current, next: AtomicUsize::new(0), resolver }
     }
 
     pub(super) fn apply(&self, plan: ExternalPlan) {
         if self.current.load().0 != plan {
-            self.current.store(Arc::new((plan, Pool::new(APPLICATION_IDLE))));
+            self.current.store(Arc::new((plan, Pool::per_caller())));
         }
     }
 
