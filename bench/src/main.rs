@@ -33,6 +33,7 @@ mod peering;
 mod proxy;
 mod ratio;
 mod report;
+mod resilience;
 mod start;
 mod train;
 
@@ -77,6 +78,8 @@ enum Bench {
     FleetPublisher(fleet::publisher::Flags),
     /// Compare a pair of built-in proxies with a pair of Envoys, over TCP and HTTP, with ratios and goals
     Proxy(proxy::Flags),
+    /// Compare the built-in proxy with Envoy beside a sick instance, and on long and narrow links; needs root
+    Resilience(resilience::Flags),
     /// Compare a gateway with Envoy and HAProxy, at one and at thousands of routes, and time its route changes
     Gateway(gateway::Flags),
     /// Time changes across a peering, and compare the mesh gateway with Envoy
@@ -147,6 +150,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Fleet(flags) => fleet::run(&flags),
         Bench::FleetPublisher(flags) => fleet::publisher::run(&flags),
         Bench::Proxy(flags) => proxy::run(&flags),
+        Bench::Resilience(flags) => resilience::run(&flags),
         Bench::Peering(flags) => peering::run(&flags),
         Bench::Gateway(flags) => gateway::run(&flags),
         Bench::Start(flags) => start::run(&flags),

@@ -9,8 +9,15 @@ pub(crate) struct Row {
     name: &'static str,
     digits: usize,
     kind: Kind,
-    /// How many times better than the better peer Lictor should be.
-    target: Option<f64>,
+    target: Option<Target>,
+}
+
+/// What Lictor's value should be.
+#[derive(Clone, Copy)]
+enum Target {
+    /// This many times better than the better peer's.
+    TimesBetter(f64),
+    Below(f64),
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -69,7 +76,11 @@ impl<'a> Table<'a> {
 
 impl Row {
     pub(crate) const fn target(self, times_better: f64) -> Self {
-        Self { target: Some(times_better), ..self }
+        Self { target: Some(Target::TimesBetter(times_better)), ..self }
+    }
+
+    pub(crate) const fn limit(self, limit: f64) -> Self {
+        Self { target: Some(Target::Below(limit)), ..self }
     }
 
     /// The row without its first bar. `values` has the rounds of each system.
@@ -90,11 +101,13 @@ impl Row {
             Some(Ratio::new(better, shown[0], shown[peer])?.with_rounds(better, &values[0], &values[peer]))
         }));
 
+        let verdict = |is_met: bool| if is_met { "met" } else { "**missed**" };
         let target = match (self.target, &ratio) {
-            (Some(target), Some(ratio)) => {
+            (Some(Target::Below(limit)), _) => format!("under {limit} | {}", verdict(shown[0] < limit)),
+            (Some(Target::TimesBetter(target)), Some(ratio)) => {
                 // A target above 1 asks for a win.
                 let is_met = ratio.quotient >= target && !(target > 1.0 && ratio.is_tie());
-                format!("{target} times the better peer | {}", if is_met { "met" } else { "**missed**" })
+                format!("{target} times the better peer | {}", verdict(is_met))
             }
             _ => "– | –".to_owned(),
         };
@@ -113,6 +126,13 @@ mod tests {
             rate("r", 0).target(1.25).line(&values),
             "r | 3,000 | 2,000 | 1.50 (a tie) | 0.90 to 2.00 | 1.25 times the better peer | **missed** |"
         );
+    }
+
+    #[test]
+    fn limit_does_not_depend_on_the_peer() {
+        let line = |ours: f64| cost("c", 1).limit(1.0).line(&[vec![ours], vec![0.0]]);
+        assert_eq!(line(0.2), "c | 0.2 | 0.0 | – | – | under 1 | met |");
+        assert!(line(1.0).ends_with("**missed** |"));
     }
 
     #[test]

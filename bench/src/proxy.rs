@@ -195,7 +195,7 @@ pub(crate) fn train(lictor: &Path, directory: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn start_agent(lictor: &Path, directory: &Path) -> anyhow::Result<Process> {
+pub(crate) fn start_agent(lictor: &Path, directory: &Path) -> anyhow::Result<Process> {
     let host = address(1);
     let arguments = ["agent".to_owned(), "-dev".to_owned(), format!("-bind={host}"), format!("-client={host}")];
     let agent = Process::start(lictor, directory, "agent", &host, &arguments)?;

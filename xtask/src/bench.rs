@@ -22,8 +22,9 @@ use crate::workspace::Workspace;
 use crate::{install, kubernetes, package, process};
 
 /// The name of each step, and its arguments of `lictor-bench`.
-const STEPS: [(&str, &str); 13] = [
+const STEPS: [(&str, &str); 14] = [
     ("proxy", "proxy --rounds 9 --seconds 1"),
+    (GO_STEP, "resilience"),
     ("gateway", "gateway --rounds 9 --seconds 1"),
     ("history", "history"),
     ("compare", "compare"),
@@ -41,6 +42,8 @@ const STEPS: [(&str, &str); 13] = [
 const CONSUL_STEPS: [&str; 2] = ["compare", "dns"];
 /// The step that runs etcd.
 const ETCD_STEP: &str = "compare";
+/// The step whose load is a Go program.
+const GO_STEP: &str = "resilience";
 /// Names a newer Consul than Debian's. `tests/src/consul.rs` reads it for `lictor-bench`.
 const CONSUL_VARIABLE: &str = "LICTOR_CONSUL";
 const PAGE: &str = "docs/explanation/performance.md";
@@ -118,6 +121,10 @@ fn run_step(workspace: &Workspace, directory: &Path, name: &str, arguments: &str
     command.current_dir(&workspace.root).env("LICTOR_CACHE", &workspace.cache).args(arguments.split(' '));
     // The default directory may be a tmpfs.
     command.arg("--directory").arg(directory);
+    if name == GO_STEP {
+        let go = install::go(workspace)?;
+        command.env("PATH", process::path_with(go.parent().context("Go is in no directory")?.to_owned())?);
+    }
     if name == ETCD_STEP {
         command.arg("--etcd").arg(install::etcd(workspace)?);
     }
