@@ -11,6 +11,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use lictor_tests::process::START_LIMIT;
+use lictor_tests::released::V0_5_0;
+use lictor_tests::skip::test_not_run;
 use lictor_tests::{eventually, sized, tools};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::sleep;
@@ -57,6 +59,7 @@ async fn burst_long_link_and_unread_bodies_do_no_harm() {
         link,
         load: Load::SMALL,
         neighbour: None,
+        released: None,
     };
 
     let mut faults = Vec::new();
@@ -70,12 +73,35 @@ async fn burst_long_link_and_unread_bodies_do_no_harm() {
             load: Load { hold_ms: 2000, ..Load::SMALL },
             ..plain
         },
+        Scenario {
+            protocol: "http",
+            neighbour: Some(Load { pause_ms: 200, ..Load::UNREAD_DOWNLOADS }),
+            load: Load { hold_ms: 4000, ..Load::SMALL },
+            ..plain
+        },
     ] {
         if let Err(fault) = compare(&scenario).await {
             faults.push(format!("{scenario:?}: {fault}"));
         }
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.5.0"]
+async fn released_sidecar_works_on_either_side() {
+    if !V0_5_0.is_available() {
+        return test_not_run(&format!("{} is not set", V0_5_0.variable));
+    }
+
+    // The others show that release's own faults.
+    let is_mild = |drawn: &Scenario| drawn.load.calls <= 100 && drawn.link.round_trip < Duration::from_millis(100);
+    for drawn in (0..).map(Scenario::draw).filter(is_mild).take(8) {
+        for service in ["web", "api"] {
+            let scenario = Scenario { released: Some(service), path: Path::Sidecars, neighbour: None, ..drawn };
+            assert_eq!(compare(&scenario).await, Ok(()), "{scenario:?}");
+        }
+    }
 }
 
 /// An error says how the mesh does worse.

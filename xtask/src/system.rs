@@ -124,6 +124,7 @@ pub(crate) fn traffic(context: &Context) -> Result<Outcome> {
 
         let mut command = system_test(context, "traffic")?;
         if context.options.full {
+            released::provide(workspace, &[released::V0_5_0], &mut command)?;
             command.env("LICTOR_BINARY", &release(context)?.binary).arg("--include-ignored");
         }
         tally.add(libtest::run(command.arg("--exact").args(names), threads)?);

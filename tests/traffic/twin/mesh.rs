@@ -1,10 +1,12 @@
 //! The agents, proxies and link between a client and an application.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::Command;
 
 use lictor_tests::peering::Api;
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
+use lictor_tests::released::V0_5_0;
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -25,6 +27,7 @@ pub(super) struct Mesh {
 
 struct Cluster {
     proxies: Vec<Process>,
+    released: Option<&'static str>,
     api: Api,
     agent: Agent,
     _directory: TempDir,
@@ -36,7 +39,7 @@ impl Mesh {
         let [sidecar, gateway, upstream] = [(); 3].map(|()| free_address());
         let link = Link::open(if path == Path::Sidecars { sidecar } else { gateway }, scenario.link);
 
-        let mut east = Cluster::start().await;
+        let mut east = Cluster::start(scenario.released).await;
         east.api.ok("PUT /v1/config", json!({"Kind": "service-defaults", "Name": "api", "Protocol": protocol})).await;
         let local = json!({"LocalServiceAddress": application.ip(), "LocalServicePort": application.port()});
         east.start_sidecar("api", local, sidecar, if path == Path::Sidecars { link.address } else { sidecar }).await;
@@ -50,11 +53,14 @@ impl Mesh {
                 east.api
                     .ok("PUT /v1/config", json!({"Kind": "ingress-gateway", "Name": "edge", "Listeners": [listener]}))
                     .await;
-                east.connect(&format!("gateway -kind=ingress -service=edge -address={gateway} -register"));
+                east.connect(lictor(), &format!("gateway -kind=ingress -service=edge -address={gateway} -register"));
             }
             Path::Peering => {
-                let mut west = Cluster::start().await;
-                east.connect(&format!("gateway -kind=mesh -address={gateway} -wan-address={} -register", link.address));
+                let mut west = Cluster::start(scenario.released).await;
+                east.connect(
+                    lictor(),
+                    &format!("gateway -kind=mesh -address={gateway} -wan-address={} -register", link.address),
+                );
                 Api::peer(&east.api, &west.api).await;
                 east.api.export("west", &["api"]).await;
                 west.start_caller(upstream, "east").await;
@@ -72,14 +78,14 @@ impl Mesh {
 }
 
 impl Cluster {
-    async fn start() -> Self {
+    async fn start(released: Option<&'static str>) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut agent =
             Agent::new(directory.path(), "n1", next_address(), &["-dev", "-grpc-tls-port=8503"].map(str::to_owned));
         agent.start();
         eventually("the agent leads", START_LIMIT, || agent.leader()).await;
 
-        Self { proxies: Vec::new(), api: Api::of(&agent), agent, _directory: directory }
+        Self { proxies: Vec::new(), released, api: Api::of(&agent), agent, _directory: directory }
     }
 
     async fn start_caller(&mut self, listener: SocketAddr, peer: &str) {
@@ -100,11 +106,12 @@ impl Cluster {
         });
 
         self.api.ok("PUT /v1/agent/service/register", registration).await;
-        self.connect(&format!("proxy -proxy-id={service}-proxy"));
+        let binary = if self.released == Some(service) { V0_5_0.binary() } else { lictor() };
+        self.connect(binary, &format!("proxy -proxy-id={service}-proxy"));
     }
 
-    fn connect(&mut self, arguments: &str) {
-        let mut command = Command::new(lictor());
+    fn connect(&mut self, binary: PathBuf, arguments: &str) {
+        let mut command = Command::new(binary);
         command.arg("connect").args(arguments.split(' ')).arg(format!("-http-addr={}:8500", self.agent.address));
         command.env("LICTOR_MEMORY_LIMIT", (MEMORY_LIMIT_MIB << 20).to_string());
 

@@ -26,6 +26,8 @@ pub(super) struct Scenario {
     pub(super) load: Load,
     /// Another client, whose calls never finish.
     pub(super) neighbour: Option<Load>,
+    /// The service whose sidecar is of release 0.5.0.
+    pub(super) released: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -95,7 +97,7 @@ impl Scenario {
         let neighbour = pick(rng, &[None, None, Some(Load::UNREAD_UPLOADS), Some(Load::UNREAD_DOWNLOADS)]);
         let neighbour = neighbour.filter(|_| !link.is_narrow);
         let path = pick(rng, &[Path::Sidecars, Path::Sidecars, Path::Gateway, Path::Peering]);
-        Self { protocol, client, server, path, link, load, neighbour }
+        Self { protocol, client, server, path, link, load, neighbour, released: None }
     }
 
     pub(super) fn serve(&self, address: SocketAddr) -> Command {
