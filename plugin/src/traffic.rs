@@ -10,13 +10,13 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use lictor_client::{Client, ClientError};
 use lictor_types::duration;
-use lictor_types::traffic::{Row, Table, Workload};
+use lictor_types::traffic::{AvoidedRow, Row, Table, Workload};
 
 use crate::cluster::Cluster;
 use crate::naming::Scope;
 use crate::output::OutputFlags;
 use crate::{Error, Note, Report, Result, servers, viewer};
-pub(crate) use format::{age, name};
+pub(crate) use format::{age, avoidance, name};
 
 const PATH: &str = "/v1/internal/traffic";
 /// The interval of `--watch`.
@@ -183,8 +183,11 @@ impl View<'_> {
         let query = self.query();
         let query: Vec<_> = query.iter().map(|(name, value)| (*name, value.as_str())).collect();
         let mut table = fetch(client, &query).await?;
-        table.rows.retain(|row| self.shows(row));
+        table.rows.retain(|row| subject(row).is_none_or(|end| self.shows(end)));
+        table.avoided.retain(|row| self.shows_avoided(row));
+
         let mut notes: Vec<_> = table.gaps.iter().map(|gap| format!("Warning: incomplete: {}", gap.message)).collect();
+        notes.extend(table.avoided.iter().map(|row| format!("Warning: {}", avoidance(row, self.namespace))));
         if table.rows.is_empty() {
             notes.push(format!(
                 "No calls in the last {}. Proxies report every 5s, and a token shows only the services that it can read.",
@@ -225,14 +228,21 @@ impl View<'_> {
     }
 
     /// The servers select edges by either end, and a row of `stat` is one end.
-    fn shows(&self, row: &Row) -> bool {
-        let (Command::Stat(flags), Some(end)) = (self.command, subject(row)) else { return true };
+    fn shows(&self, end: &Workload) -> bool {
+        let Command::Stat(flags) = self.command else { return true };
         let is_named = |name: &String| match flags.kind {
             Kind::Namespaces => end.namespace == *name,
             Kind::Pods if format::pod(end) == name => true,
             Kind::Services | Kind::Pods => end.service.eq_ignore_ascii_case(&self.mesh_name(name)),
         };
         flags.name.as_ref().is_none_or(is_named) && self.selected_namespace().is_none_or(|it| it == end.namespace)
+    }
+
+    fn shows_avoided(&self, row: &AvoidedRow) -> bool {
+        let mut instance = row.destination.clone();
+        instance.node.clone_from(&row.instance.node);
+
+        self.shows(&instance) || row.sources.iter().any(|source| self.shows(source))
     }
 
     /// With the name of a service, `-n` is only the namespace of short names.

@@ -179,6 +179,7 @@ impl Trace<'_> {
             for backend in self.backends(&call).await? {
                 self.check_endpoints(&call, &backend).await?;
                 self.check_health(&call, &backend)?;
+                self.check_balancer(&call, &backend).await?;
                 let receivers = self.receivers(&call, &backend).await?;
                 self.check_certificates(&backend, &receivers).await?;
                 self.check_intention(&call, &backend).await?;

@@ -6,6 +6,7 @@
 //! - A reader gets only the edges of services that its token reads. Other peers lose their name before any filter of the
 //!   query sees it, except for a namespace's viewer, who needs them to write intentions.
 
+mod avoided;
 mod series;
 mod store;
 
@@ -36,6 +37,7 @@ use tokio::time::Instant;
 use crate::permissions::Permissions;
 use crate::raft::{Consensus, Member, ServerId};
 use crate::shared::Shared;
+use avoided::Avoided;
 use series::Resolution;
 use store::{Store, Tenant, Window};
 
@@ -54,6 +56,7 @@ const NAMESPACE_META: &str = "lictor-namespace";
 
 struct State {
     store: Store,
+    avoided: Avoided,
     /// When this server began to keep traffic.
     since: Timestamp,
     /// Whether proxies may have reported to it before that.
@@ -64,7 +67,13 @@ struct State {
 
 impl State {
     fn new(since: Timestamp, has_lost_data: bool, limit_bytes: usize) -> Self {
-        Self { store: Store::new(limit_bytes), since, has_lost_data, servers: BTreeMap::new() }
+        Self {
+            store: Store::new(limit_bytes),
+            avoided: Avoided::default(),
+            since,
+            has_lost_data,
+            servers: BTreeMap::new(),
+        }
     }
 
     fn record_members(&mut self, now: Timestamp, members: &[Member]) {
@@ -142,10 +151,14 @@ impl Traffic {
         let mut state = self.state.lock();
         if state.store.sweep(now) {
             state.record_members(now, &self.raft_members());
+            state.avoided.expire(now);
         }
-        for (mut edge, counts) in summary.edges {
+        for (mut edge, mut counts) in summary.edges {
             edge.service.make_ascii_lowercase();
             edge.peer.make_ascii_lowercase();
+            if let Some(reasons) = counts.avoided.take() {
+                state.avoided.add(now, &edge, reasons);
+            }
             state.store.add(now, &tenants[&edge.service], node, edge, &counts);
         }
         if summary.follows_loss {
@@ -179,7 +192,12 @@ impl Traffic {
         let mut observation = Observation::default();
         (observation.start, observation.current_step, observation.now) = (start, current_step, now);
         self.add_server_gaps(&mut observation);
-        offload::run(true, || self.add_edges(&mut observation, &rules.for_listing(), query, window)).await?;
+        offload::run(true, || {
+            let rules = rules.for_listing();
+            self.add_edges(&mut observation, &rules, query, window);
+            self.add_avoided(&mut observation, &rules);
+        })
+        .await?;
         Ok(observation)
     }
 
@@ -187,6 +205,7 @@ impl Traffic {
         let members = self.raft_members();
         let mut state = self.state.lock();
         state.store.sweep(observation.now);
+        state.avoided.expire(observation.now);
         state.record_members(observation.now, &members);
         observation.observed_since = state.since;
         if state.has_lost_data && state.since > observation.start {
@@ -246,6 +265,27 @@ impl Traffic {
                 let message = format!("more than {limit} edges match: select a namespace or a service");
                 observation.gaps.push(Gap::new(GapKind::Limit, message));
                 break;
+            }
+        }
+    }
+
+    /// A hidden peer has lost its name, so none of its instances is found.
+    fn add_avoided(&self, observation: &mut Observation, rules: &Rules) {
+        let catalog = self.published.load();
+        let mut nodes_by_peer = BTreeMap::new();
+
+        for observed in &mut observation.edges {
+            let peer = &observed.edge.peer;
+            let node_at = |address: &str| {
+                let nodes = nodes_by_peer
+                    .entry(peer.clone())
+                    .or_insert_with(|| avoided::nodes_by_address(catalog.instances_and_proxies(peer)));
+                let node = nodes.get(address).filter(|node| rules.allows(&Requirement::read(Resource::Node, **node)));
+                node.copied().unwrap_or_default().to_owned()
+            };
+            // A namespace's viewer sees the names of other peers, but not their instances.
+            if peer.is_empty() || rules.allows(&Requirement::read(Resource::Service, peer)) {
+                observed.avoided = self.state.lock().avoided.instances(observation.now, &observed.edge, node_at);
             }
         }
     }

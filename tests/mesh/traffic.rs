@@ -39,6 +39,12 @@ impl Drop for Proxy {
     }
 }
 
+async fn start_cluster(servers: usize) -> TestCluster {
+    let tokens = format!("tokens {{ initial_management = {MANAGEMENT:?} agent = {MANAGEMENT:?} }}");
+    let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
+    TestCluster::start_with(servers, &[acl]).await
+}
+
 /// Retries, because the leader creates the management token after its election.
 async fn put(agent: &Agent, path: &str, body: Value) -> Value {
     let client = agent.client_with(Some(MANAGEMENT));
@@ -109,9 +115,7 @@ fn has_gap(table: &Value, kind: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_are_counted_once_hidden_from_other_tenants_and_partial_without_a_server() {
-    let tokens = format!("tokens {{ initial_management = {MANAGEMENT:?} agent = {MANAGEMENT:?} }}");
-    let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
-    let mut cluster = TestCluster::start_with(3, &[acl]).await;
+    let mut cluster = start_cluster(3).await;
     let (client, [s1, s2, _]) = (&cluster.client, &cluster.servers[..]) else { panic!("three servers") };
     put(client, "/v1/config", json!({"Kind": "service-defaults", "Name": "shop_api", "Protocol": "http"})).await;
     let sources = json!([{"Name": "shop_web", "Action": "allow"}, {"Name": "lictor.audit", "Action": "deny"}]);
@@ -169,4 +173,46 @@ async fn calls_are_counted_once_hidden_from_other_tenants_and_partial_without_a_
     cluster.servers[0].start();
     let is_back = |table: &Value| has_gap(table, "ServerRestarted") && !has_gap(table, "ServerDown");
     shows(&cluster.client, MANAGEMENT, "edges", is_back).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn instance_without_its_application_fails_no_call_and_is_named() {
+    let cluster = start_cluster(1).await;
+    let client = &cluster.client;
+    put(client, "/v1/config", json!({"Kind": "service-defaults", "Name": "api", "Protocol": "http"})).await;
+    let sources = json!([{"Name": "web", "Action": "allow"}]);
+    put(client, "/v1/config", json!({"Kind": "service-intentions", "Name": "api", "Sources": sources})).await;
+
+    let [sound, sick] = [(); 2].map(|()| next_address());
+    let mut application = JoinSet::new();
+    application.spawn(serve(TcpListener::bind(format!("{sound}:8080")).await.expect("a free port")));
+    let mut proxies = Vec::new();
+    for (node, host) in [("sound", &sound), ("sick", &sick)] {
+        let proxy = json!({"Service": "api-sidecar-proxy", "Kind": "connect-proxy", "Port": 20000,
+            "Proxy": {"DestinationServiceName": "api"}});
+        put(client, "/v1/catalog/register", json!({"Node": node, "Address": host, "Service": proxy})).await;
+        proxies.push(Proxy::start(client, "api", &format!("-listen={host}:20000 -service-addr={host}:8080")).await);
+    }
+    let port = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").port();
+    proxies.push(Proxy::start(client, "web", &format!("-upstream=api:{port}")).await);
+    call(port, 0).await;
+
+    // Until its proxy listens, the instance is `unreachable` instead.
+    let warning = format!("Warning: instance sick ({sick}:20000) of api is failing, and avoided by web");
+    eventually("stat names the instance", LIMIT, async || {
+        for _ in 0..10 {
+            assert_eq!(
+                send(&format!("127.0.0.1:{port}"), "", "POST /", "order").await.expect("a response").status,
+                200
+            );
+        }
+        let output = run(client, MANAGEMENT, "stat services api")?;
+        if output.contains(&warning) { Ok(()) } else { Err(output) }
+    })
+    .await;
+
+    put(client, "/v1/acl/policy", json!({"Name": "web", "Rules": r#"service "web" { policy = "read" }"#})).await;
+    let tenant = token(client, json!({"Policies": [{"Name": "web"}]})).await;
+    let edges = shows(client, &tenant, "edges", |table| table["Rows"][0]["Source"]["Service"] == "web").await;
+    assert_eq!(edges["Avoided"], Value::Null);
 }

@@ -104,6 +104,14 @@ export function trafficTests({ open, get, put }) {
     });
   });
 
+  test("a service's page names an instance that callers avoid", async () => {
+    const { Source, Destination } = edge("shop_frontend", "shop_orders");
+    const Avoided = [{ Destination, Address: "10.0.0.7:20000", Node: "orders-0.shop", Reason: "slow", Sources: [Source] }];
+    await withTraffic("services/shop_orders", () => ({ json: { ...table(shop()), Avoided } }), async (page) => {
+      await page.getByRole("status").getByText("orders-0.shop (10.0.0.7:20000) of orders.shop is slow, and avoided by frontend.shop").waitFor();
+    });
+  });
+
   test("a service's page charts its rate, errors and latency", async () => {
     const Series = [30, 60, 120].map((Requests, index) => edge("", "", { Time: NOW + index * 10_000, Requests, Calls: Requests, Failed: 6 }));
     await withTraffic("services/shop_orders", () => ({ json: table([edge("", "shop_orders", { Series })]) }), async (page) => {

@@ -7,16 +7,19 @@
 //! Invariant
 //! - Counts are deltas and add up in any order, so a summary may go to any server.
 
+mod avoided;
 mod histogram;
 mod observation;
 mod table;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use avoided::{AVOIDED_MAX, AvoidedInstance, AvoidedRow};
 pub use histogram::Histogram;
 pub use observation::{Gap, GapKind, Observation, ObservedEdge, TrafficQuery, Workload};
 pub use table::{GroupBy, Metrics, Point, Reporter, Row, Table};
@@ -118,6 +121,11 @@ pub struct Counts {
     #[n(10)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub addresses: Option<BTreeSet<String>>,
+    /// The reason for each instance of the peer that the caller avoids, by its address. Only a summary has it.
+    #[doc(hidden)]
+    #[n(11)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub avoided: Option<BTreeMap<String, String>>,
 }
 
 impl Counts {
@@ -135,6 +143,7 @@ impl Counts {
             response_bytes,
             latency,
             addresses,
+            avoided,
         } = other;
         for (sum, count) in [
             (&mut self.requests, requests),
@@ -151,6 +160,11 @@ impl Counts {
         }
         self.latency.add(latency);
         addresses.iter().flatten().for_each(|address| self.add_address(address));
+
+        // A state, of which only the latest report counts.
+        if avoided.is_some() {
+            self.avoided.clone_from(avoided);
+        }
     }
 
     /// Retains `address` unless there are too many.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lictor_types::namespaced::split;
-use lictor_types::traffic::{Reporter, Row, Table, Workload};
+use lictor_types::traffic::{AvoidedInstance, AvoidedRow, Reporter, Row, Table, Workload};
 
 use super::{Kind, subject};
 use crate::output::{some_of, table};
@@ -53,6 +53,16 @@ pub(super) fn edges(traffic: &Table, namespace: Option<&str>) -> String {
         ]
     });
     table(&std::iter::once(head.map(str::to_owned).into()).chain(lines).collect::<Vec<_>>())
+}
+
+/// Names an avoided instance, the reason and the callers.
+pub(crate) fn avoidance(row: &AvoidedRow, namespace: Option<&str>) -> String {
+    let AvoidedInstance { address, node, reason, .. } = &row.instance;
+    let instance = if node.is_empty() { address.clone() } else { format!("{node} ({address})") };
+    let service = name(&row.destination, namespace);
+    let callers = some_of(row.sources.iter().map(|source| name(source, namespace)));
+
+    format!("instance {} of {service} is {}, and avoided by {callers}", escaped(&instance), escaped(reason))
 }
 
 /// A service as the user of `namespace` writes it.

@@ -1,4 +1,4 @@
-//! The steps `endpoints` and `health`: the instances that a call can reach, by the service's discovery chain.
+//! The steps `endpoints`, `health` and `balancer`: the instances that a call can reach, by the service's discovery chain.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,7 +23,7 @@ use crate::checks::Check;
 use crate::naming::Scope;
 use crate::output::{counted, some_of};
 use crate::sidecar::Sidecar;
-use crate::{Error, Result};
+use crate::{Error, Result, traffic};
 
 /// Maximum failing checks that are quoted.
 const QUOTED_MAX: usize = 5;
@@ -252,6 +252,26 @@ impl Trace<'_> {
             );
         }
         self.record(Check::ok(STEP, format!("{label} has {}", counted(instances.len(), "instance"))))
+    }
+
+    /// Warns of each instance that the caller's service avoids although its checks pass.
+    pub(super) async fn check_balancer(&mut self, call: &Call, backend: &Backend) -> Step<()> {
+        let query = [("from", self.caller.service()), ("to", &backend.service)];
+        // The servers may be older, or retain no traffic.
+        let Ok(table) = traffic::fetch(&self.servers.client, &query).await else { return Ok(()) };
+
+        for row in &table.avoided {
+            let is_avoided = |instance: &&Instance| instance.node.node == row.instance.node;
+            let Some(instance) = backend.healthy().find(is_avoided).filter(|_| !call.is_direct) else { continue };
+
+            let fix = "find the cause in its application; calls return once it recovers";
+            let check = Check::warning("balancer", traffic::avoidance(row, None), fix);
+            self.record(match instance.pod() {
+                Some((pod, namespace)) => check.with_command(format!("kubectl -n {namespace} logs {pod}")),
+                None => check,
+            })?;
+        }
+        Ok(())
     }
 
     pub(super) fn check_health(&mut self, call: &Call, backend: &Backend) -> Step<()> {

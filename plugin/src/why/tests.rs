@@ -191,6 +191,19 @@ async fn allowed_call_passes_every_step_in_order() {
 }
 
 #[tokio::test]
+async fn avoided_instance_is_named_with_its_reason() {
+    let mut fixture = Fixture::transparent();
+    let avoided = json!({
+        "Destination": {"Service": "api"}, "Sources": [{"Service": "web"}],
+        "Address": "10.0.0.1:20000", "Node": "api-1.demo", "Reason": "slow",
+    });
+    fixture.set("/v1/internal/traffic", json!({"Avoided": [avoided]}));
+
+    let message = "instance api-1.demo (10.0.0.1:20000) of api is slow, and avoided by web";
+    fixture.assert_step("api", "balancer", Outcome::Warning, message).await;
+}
+
+#[tokio::test]
 async fn pod_without_redirection_must_dial_an_upstream() {
     Fixture::explicit().assert_step("api:80", "name", Outcome::Failed, "dial 127.0.0.1:9090").await;
     Fixture::explicit().assert_step("localhost:9091", "name", Outcome::Failed, "the pod has api:9090").await;

@@ -47,6 +47,16 @@ export interface Edge extends Row {
   Destination: Workload;
 }
 
+/** An instance that callers avoid although its checks pass. */
+export interface Avoided {
+  Destination: Workload;
+  Address: string;
+  /** Empty unless the catalog has the address. */
+  Node: string;
+  Reason: string;
+  Sources: Workload[];
+}
+
 /** Times are Unix milliseconds on the servers' clock. */
 export interface Table<T> {
   Start: number;
@@ -54,6 +64,7 @@ export interface Table<T> {
   StepSeconds: number;
   Gaps: { Kind: string; Message: string }[];
   Rows: T[];
+  Avoided?: Avoided[];
 }
 
 /** The source of the intention that puts its destination into audit mode. It is no service. */

@@ -5,6 +5,7 @@ import { type Edge, useTraffic } from "./api";
 import { Flags } from "./edge-row";
 import { latency, plural } from "./format";
 import { edgeId } from "./graph";
+import { AvoidedInstances } from "./notices";
 import { fullName, isService, pageOf, summarize } from "./summary";
 
 const LISTED_MAX = 50;
@@ -21,6 +22,7 @@ export function ServiceTables({ dc, service }: { dc: string; service: string }) 
   const edgesWith = (end: Props["peer"]): Edge[] => table?.Rows.filter((edge) => edge[end].Service === service.toLowerCase()) ?? [];
   return (
     <>
+      <AvoidedInstances table={table} />
       <Calls dc={dc} title="Inbound calls" peer="Source" edges={edgesWith("Destination")} />
       <Calls dc={dc} title="Outbound calls" peer="Destination" edges={edgesWith("Source")} />
     </>

@@ -72,6 +72,11 @@ impl Access {
         Some(self.edge.get_or_init(|| dialer.edge(service, service, true)))
     }
 
+    /// Those metrics, once it has had a call.
+    pub(super) fn used_edge(&self) -> Option<&Arc<EdgeMetrics>> {
+        self.edge.get()
+    }
+
     /// Connects to the application at `address`, which is to speak `alpn`.
     pub(super) async fn dial(
         &self,

@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use lictor_identity::KeyedChain;
 use lictor_route_table::{self as model, Header, RouteKind, Row};
+use lictor_types::traffic::{Counts, Edge};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
@@ -219,5 +220,11 @@ impl ReportTargets for RouteTable {
         let targets = active.backends.values().filter_map(|it| it.endpoints.as_ref()).flat_map(|it| &it.targets);
         // As in a sidecar, only what has been called.
         targets.filter(|it| it.edge.get().is_some()).for_each(|target| target.report(gauges, now));
+    }
+
+    fn report_avoided(&self, summary: &mut BTreeMap<Edge, Counts>) {
+        for endpoints in self.active.read().backends.values().filter_map(|backend| backend.endpoints.as_ref()) {
+            endpoints.report_avoided(summary);
+        }
     }
 }

@@ -13,6 +13,7 @@ use lictor_identity::SpiffeId;
 use lictor_peering::mesh::target_key;
 use lictor_proxy_config::{self as plan, Protocol, UpstreamPlan};
 use lictor_runtime::transport::Boxed;
+use lictor_types::traffic::{Counts, Edge};
 use lictor_types::{NodeService, ServiceName, service};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -172,6 +173,32 @@ impl ReportTargets for Upstream {
     fn report(&self, gauges: &mut TargetGauges) {
         let now = Instant::now();
         self.plan().targets().for_each(|target| target.report(gauges, now));
+    }
+
+    fn report_avoided(&self, summary: &mut BTreeMap<Edge, Counts>) {
+        for backend in self.plan().backends.values() {
+            backend.report_avoided(summary);
+        }
+    }
+}
+
+impl Backend {
+    /// Adds its avoided instances to the edges that have had calls.
+    pub(super) fn report_avoided(&self, summary: &mut BTreeMap<Edge, Counts>) {
+        let now = Instant::now();
+        // Without an alternative, they still get the calls.
+        if self.targets.iter().all(|target| target.avoided(now).count() == target.size()) {
+            return;
+        }
+
+        for target in &self.targets {
+            for (endpoint, reason) in target.avoided(now) {
+                let own_edge = endpoint.access().filter(|_| target.is_mixed).and_then(|access| access.used_edge());
+                if let Some(edge) = own_edge.or(target.edge.get()) {
+                    edge.report_avoided(endpoint.address(), reason, summary);
+                }
+            }
+        }
     }
 }
 

@@ -118,6 +118,12 @@ impl Metrics {
     pub fn take_counts(&self) -> Vec<(Edge, Counts)> {
         let mut summary = BTreeMap::new();
         [&self.inbound, &self.outbound].iter().for_each(|it| it.counters.edges.take_counts(&mut summary));
+        if !summary.is_empty() {
+            for upstream in self.outbound.counters.upstreams() {
+                upstream.report_avoided(&mut summary);
+            }
+        }
+
         // Before its first certificate, a caller has no name to report under.
         summary.into_iter().filter(|(edge, _)| !edge.service.is_empty()).collect()
     }
@@ -166,6 +172,10 @@ impl Counters {
         upstreams.push(Arc::<T>::downgrade(upstream));
     }
 
+    fn upstreams(&self) -> Vec<Arc<dyn ReportTargets>> {
+        self.upstreams.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
     fn render(&self, direction: &str, out: &mut Encoder) {
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let direction_and = |name, value| [("direction", direction), (name, value)];
@@ -192,9 +202,10 @@ impl Counters {
             out.gauge(ADDRESS_TABLE_ROWS, &[], rows);
         }
         self.edges.render(direction, out);
-        let upstreams: Vec<_> = self.upstreams.lock().iter().filter_map(Weak::upgrade).collect();
         let mut targets = TargetGauges::default();
-        upstreams.iter().for_each(|upstream| upstream.report(&mut targets));
+        for upstream in self.upstreams() {
+            upstream.report(&mut targets);
+        }
         targets.render(out);
     }
 }

@@ -1,13 +1,13 @@
 //! A query of recent traffic, and its result as servers exchange it.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::{Counts, Direction, Edge};
+use super::{AvoidedInstance, Counts, Direction, Edge};
 use crate::Timestamp;
 
 /// Selects edges. Filters that are set must all match, and names are compared without regard to case.
@@ -110,6 +110,10 @@ pub struct ObservedEdge {
     #[n(11)]
     #[cbor(default)]
     pub is_peer_gateway: bool,
+    /// The instances of its peer that the service's proxies avoid.
+    #[doc(hidden)]
+    #[n(12)]
+    pub avoided: Option<BTreeSet<AvoidedInstance>>,
 }
 
 impl ObservedEdge {
@@ -138,6 +142,9 @@ impl ObservedEdge {
         self.last_seen = self.last_seen.max(other.last_seen);
         for (start, counts) in &other.series {
             self.series.entry(*start).or_default().add(counts);
+        }
+        if let Some(avoided) = &other.avoided {
+            self.avoided.get_or_insert_default().extend(avoided.iter().cloned());
         }
     }
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::avoided::{self, AvoidedRow};
 use super::{Counts, Direction, Edge, Gap, OTHER_PEERS, Observation, ObservedEdge, REPORT_INTERVAL, STEP, Workload};
 use crate::Timestamp;
 
@@ -59,6 +60,10 @@ pub struct Table {
     pub gaps: Vec<Gap>,
     /// Ordered by destination, then source.
     pub rows: Vec<Row>,
+    /// The instances that callers avoid at the window's end.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub avoided: Vec<AvoidedRow>,
 }
 
 /// The calls of one group.
@@ -215,7 +220,8 @@ impl Table {
             }
         });
         let rows = rows.collect();
-        Self { start, end: now, observed_since, step_seconds: STEP.as_secs(), rows, gaps: observation.gaps }
+        let avoided = avoided::rows(edges);
+        Self { start, end: now, observed_since, step_seconds: STEP.as_secs(), rows, avoided, gaps: observation.gaps }
     }
 }
 

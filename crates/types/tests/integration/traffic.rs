@@ -57,3 +57,11 @@ fn addresses_of_peers_outside_the_mesh_are_stable() {
     counts.addresses = Some(["192.0.2.1".to_owned()].into());
     check("traffic-counts-with-addresses", counts);
 }
+
+#[test]
+fn avoided_instances_are_stable() {
+    let mut observed = ObservedEdge::default();
+    observed.counts.avoided = Some([("192.0.2.1:1".to_owned(), "slow".to_owned())].into());
+    observed.avoided = from_value(json!([{"Address": "192.0.2.1:1", "Node": "n1", "Reason": "slow"}])).unwrap();
+    check("traffic-avoided", observed);
+}

@@ -99,14 +99,29 @@ impl Target {
         }
     }
 
+    /// The endpoints whose calls go to others, each with the reason.
+    pub(crate) fn avoided(&self, now: Instant) -> impl Iterator<Item = (&Endpoint, &'static str)> {
+        self.endpoints().filter_map(move |endpoint| {
+            let health = endpoint.health.lock();
+            let reason = if health.is_suspended(now) {
+                "unreachable"
+            } else if health.outlier.is_ejected(now) {
+                "ejected"
+            } else {
+                health.vitals.symptom().filter(|_| self.is_adaptive())?.reason()
+            };
+            Some((&**endpoint, reason))
+        })
+    }
+
     fn observe_symptom(&self, endpoint: &Endpoint, symptom: Symptom, now: Instant) {
         let others = Vec::from_iter(self.serving_beside(endpoint, now));
         let verdict = endpoint.health.lock().vitals.add_bad(&others, now);
 
         match verdict {
             Verdict::Sick if self.outliers.may_avoid(symptom, self.size() - others.len(), self.size()) => {
-                endpoint.health.lock().vitals.avoid(now);
-                tracing::warn!(upstream = %self.name, address = endpoint.address(), reason = ?symptom, "avoiding instance");
+                endpoint.health.lock().vitals.avoid(symptom, now);
+                tracing::warn!(upstream = %self.name, address = endpoint.address(), reason = symptom.reason(), "avoiding instance");
             }
             Verdict::AllSick => {
                 for other in self.others(endpoint) {

@@ -49,6 +49,17 @@ pub(crate) enum Symptom {
     Slowness,
 }
 
+impl Symptom {
+    /// Describes the endpoint, in logs and summaries.
+    pub(super) fn reason(self) -> &'static str {
+        match self {
+            Self::Failure => "failing",
+            Self::Overload => "overloaded",
+            Self::Slowness => "slow",
+        }
+    }
+}
+
 /// One endpoint's recent results.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Vitals {
@@ -64,6 +75,7 @@ pub(super) struct Vitals {
 
 #[derive(Clone, Copy)]
 struct Avoidance {
+    symptom: Symptom,
     since: Instant,
     last_trial: Instant,
     /// The calls since then.
@@ -138,8 +150,8 @@ impl Vitals {
         }
     }
 
-    pub(super) fn avoid(&mut self, now: Instant) {
-        self.avoidance = Some(Avoidance { since: now, last_trial: now, passed_over: 0 });
+    pub(super) fn avoid(&mut self, symptom: Symptom, now: Instant) {
+        self.avoidance = Some(Avoidance { symptom, since: now, last_trial: now, passed_over: 0 });
     }
 
     pub(super) fn end_avoidance(&mut self) {
@@ -148,6 +160,11 @@ impl Vitals {
 
     pub(super) fn is_avoided(&self) -> bool {
         self.avoidance.is_some()
+    }
+
+    /// What it is avoided for.
+    pub(super) fn symptom(&self) -> Option<Symptom> {
+        self.avoidance.map(|avoidance| avoidance.symptom)
     }
 
     /// Counts a call that it could get, while `waiting` requests await its response. Returns whether others should.

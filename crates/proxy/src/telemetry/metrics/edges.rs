@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use lictor_runtime::metrics::prometheus::Encoder;
-use lictor_types::traffic::{Counts, Direction, Edge, Histogram, OTHER_PEERS};
+use lictor_types::traffic::{AVOIDED_MAX, Counts, Direction, Edge, Histogram, OTHER_PEERS};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -230,6 +230,16 @@ impl EdgeMetrics {
         self.tap.publish(&call);
         if let Some(span) = span {
             span.finish(call, head);
+        }
+    }
+
+    /// Names an avoided instance in `summary`, if that has calls of this edge.
+    pub(crate) fn report_avoided(&self, address: &str, reason: &str, summary: &mut BTreeMap<Edge, Counts>) {
+        let Some(counts) = summary.get_mut(&self.edge) else { return };
+
+        let avoided = counts.avoided.get_or_insert_default();
+        if avoided.len() < AVOIDED_MAX {
+            avoided.insert(address.to_owned(), reason.to_owned());
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use lictor_runtime::metrics::prometheus::{Encoder, Family};
+use lictor_types::traffic::{Counts, Edge};
 
 /// The most upstream targets whose instances and pools are reported.
 const TARGETS_MAX: usize = 100;
@@ -15,6 +16,9 @@ const POOL_CONNECTIONS: Family =
 pub(crate) trait ReportTargets: Send + Sync {
     /// Adds each of its targets to `gauges`.
     fn report(&self, gauges: &mut TargetGauges);
+
+    /// Adds the instances that it avoids to the edges of `summary`.
+    fn report_avoided(&self, summary: &mut BTreeMap<Edge, Counts>);
 }
 
 /// The gauges of one scrape, by peer.
