@@ -22,6 +22,7 @@ enum Behaviour {
     Status(u16),
     GrpcHead(u8),
     GrpcTrailers(u8),
+    HangAfterHead,
     Delay(Duration),
 }
 
@@ -132,6 +133,10 @@ async fn respond(behaviour: Behaviour, mut reply: h2::server::SendResponse<Bytes
             let trailers = head(&format!("GET /\ngrpc-status: {status}")).headers.into_map();
             return reply.send_response(grpc.body(()).unwrap(), false)?.send_trailers(trailers);
         }
+        Behaviour::HangAfterHead => {
+            let _stream = reply.send_response(grpc.body(()).unwrap(), false)?;
+            return std::future::pending().await;
+        }
         Behaviour::Delay(delay) => {
             sleep(delay).await;
             Response::builder()
@@ -142,9 +147,11 @@ async fn respond(behaviour: Behaviour, mut reply: h2::server::SendResponse<Bytes
 
 #[tokio::test]
 async fn grpc_errors_and_timeouts_eject_but_the_clients_own_errors_do_not() {
-    use Behaviour::{GrpcHead, GrpcTrailers};
+    use Behaviour::{GrpcHead, GrpcTrailers, HangAfterHead};
 
-    for (behaviour, expected) in [(GrpcHead(14), 3), (GrpcTrailers(13), 3), (HANG, 3), (GrpcTrailers(5), 30)] {
+    for (behaviour, expected) in
+        [(GrpcHead(14), 3), (GrpcTrailers(13), 3), (HANG, 3), (HangAfterHead, 3), (GrpcTrailers(5), 30)]
+    {
         let service = Service::start(&[behaviour, HEALTHY, HEALTHY]).await;
         service.warm_up().await;
         service.mesh.plan(|plan| {
@@ -169,6 +176,35 @@ async fn default_balancer_leaves_a_sick_instance_in_the_callers_zone() {
 
         assert_eq!(service.share(Duration::from_secs(1)).await, 3, "{behaviour:?}");
     }
+}
+
+#[tokio::test]
+async fn fast_errors_do_not_make_the_sound_instance_look_slow() {
+    // A 404 may be right, so that instance keeps its share.
+    for (status, expected) in [(404, 15), (500, 3)] {
+        let service = Service::start(&[Behaviour::Status(status), Behaviour::Delay(Duration::from_millis(280))]).await;
+        service.warm_up().await;
+        service.without_policy(|_| {});
+
+        // One more is a trial.
+        let share = service.share(Duration::MAX).await;
+        assert!((expected..=expected + 1).contains(&share), "{status}: {share}");
+    }
+}
+
+#[tokio::test]
+async fn default_balancer_leaves_an_instance_that_hangs_while_the_request_is_open() {
+    let service = Service::start(&[HANG, HEALTHY, HEALTHY]).await;
+    service.warm_up().await;
+    service.without_policy(|plan| service.prefer_the_first(plan));
+
+    for _ in 0..10 {
+        let request = Request::post("http://web/").body(()).unwrap();
+        let (response, _body) = service.client.clone().send_request(request, false).unwrap();
+        let _either = timeout(Duration::from_secs(1), response).await;
+    }
+    // The fourth request may overtake the third's cancellation.
+    assert!(service.received.load(Ordering::SeqCst) <= 4);
 }
 
 #[tokio::test]

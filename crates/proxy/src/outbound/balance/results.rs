@@ -31,6 +31,21 @@ impl Endpoint {
     pub(crate) fn observe_latency(&self, latency: Duration) {
         self.health.lock().vitals.add_latency(latency);
     }
+
+    /// See [`Vitals::add_rejection`].
+    pub(crate) fn observe_rejection(&self) {
+        self.health.lock().vitals.add_rejection();
+    }
+
+    /// A gRPC call has failed after a sound response head.
+    pub(crate) fn observe_late_failure(&self) {
+        self.health.lock().vitals.add_late_failure();
+    }
+
+    /// See [`Vitals::recovers_by_head`].
+    pub(crate) fn recovers_by_head(&self) -> bool {
+        self.health.lock().vitals.recovers_by_head()
+    }
 }
 
 impl Drop for Waiting<'_> {

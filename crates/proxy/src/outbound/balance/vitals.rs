@@ -17,6 +17,8 @@ const ASSUMED_LATENCY: f32 = 0.05;
 /// The weight of a new sample in the mean latency, and in the share of bad results.
 const LATENCY_GAIN: f32 = 1.0 / 8.0;
 const BAD_SHARE_GAIN: f32 = 1.0 / 32.0;
+/// Equal endpoints differ by about this much in their shares of rejections.
+const REJECTED_MARGIN: f32 = 0.1;
 
 /// The test decides between the others' share of bad results, which is at least the first of these, and the second.
 const SOUND_SHARE: f32 = 0.01;
@@ -66,6 +68,10 @@ pub(super) struct Vitals {
     /// The mean time until a response head, in seconds.
     latency: Option<f32>,
     bad_share: f32,
+    /// The share of responses that blame the client, as a broken endpoint's may all do.
+    rejected_share: f32,
+    /// Whether a gRPC call has failed after a sound response head.
+    fails_late: bool,
     suspicion: f32,
     good_results: usize,
     first_call: Option<Instant>,
@@ -96,14 +102,18 @@ pub(super) fn is_slow(latency: Duration, others: impl Iterator<Item = Vitals>) -
     let bound = latency.saturating_sub(SLOW_MARGIN).as_secs_f32() / SLOW_FACTOR;
     let mut measured = 0;
     let mut faster = 0;
+    let mut has_untried = false;
 
-    for mean in others.filter_map(|other| other.latency) {
-        measured += 1;
-        faster += usize::from(mean < bound);
+    for other in others {
+        has_untried |= other.first_call.is_none();
+        if let Some(mean) = other.latency {
+            measured += 1;
+            faster += usize::from(mean < bound);
+        }
     }
 
     // A majority, so that one fast endpoint does not get all calls.
-    if measured == 0 { ASSUMED_LATENCY < bound } else { 2 * faster > measured }
+    if measured == 0 { has_untried && ASSUMED_LATENCY < bound } else { 2 * faster > measured }
 }
 
 impl Vitals {
@@ -113,6 +123,21 @@ impl Vitals {
         let mean = self.latency.filter(|_| !self.is_avoided()).unwrap_or(sample);
 
         self.latency = Some(mean + (sample - mean) * LATENCY_GAIN);
+        self.rejected_share *= 1.0 - BAD_SHARE_GAIN;
+    }
+
+    /// Takes the place of [`Self::add_latency`] for a response that blames the client.
+    pub(super) fn add_rejection(&mut self) {
+        self.rejected_share += (1.0 - self.rejected_share) * BAD_SHARE_GAIN;
+    }
+
+    pub(super) fn add_late_failure(&mut self) {
+        self.fails_late = true;
+    }
+
+    /// Whether a sound response head is the result of a trial, which may be a stream that stays open for hours.
+    pub(super) fn recovers_by_head(&self) -> bool {
+        self.is_avoided() && !self.fails_late
     }
 
     /// Counts a good result of a call that was `sent` then. Returns whether it ends an avoidance.
@@ -194,7 +219,9 @@ impl Vitals {
 
     /// Whether its results are no worse than those of `other`. One that fails fast has little load, too.
     pub(super) fn is_as_sound_as(&self, other: &Self) -> bool {
-        self.suspicion <= other.suspicion && self.bad_share <= other.bad_share + SOUND_SHARE
+        self.suspicion <= other.suspicion
+            && self.bad_share <= other.bad_share + SOUND_SHARE
+            && self.rejected_share <= other.rejected_share + REJECTED_MARGIN
     }
 
     fn is_sick(&self, now: Instant) -> bool {

@@ -46,6 +46,14 @@ struct Timing {
     is_counted: bool,
 }
 
+/// When an attempt is measured.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Moment {
+    Waiting,
+    Responded,
+    Cancelled,
+}
+
 impl<'a> Observation<'a> {
     pub(super) fn begin(target: &'a Target, endpoint: &'a Arc<Endpoint>, exchange: &'a Arc<Exchange>) -> Self {
         let timing = target.is_adaptive().then(|| Timing { sent: Instant::now(), is_counted: false });
@@ -57,7 +65,7 @@ impl<'a> Observation<'a> {
     /// Counts the attempt as soon as it is slow, because a hanging instance yields no result. It has `waited` already.
     pub(super) async fn follow(&mut self, mut waited: Duration) {
         while self.waiting.is_some() && waited < WAIT_MAX {
-            self.call.measure(false);
+            self.call.measure(Moment::Waiting);
             sleep(waited).await;
             waited *= 2;
         }
@@ -81,11 +89,19 @@ impl<'a> Observation<'a> {
             _ => grpc_status.and_then(grpc_symptom),
         };
         // The speed of an error says nothing about the instance's work.
-        if symptom.is_none() {
-            self.call.measure(true);
+        if symptom.is_none() && self.call.timing.is_some() {
+            if head.status.is_client_error() || grpc_status.is_some_and(|status| status != 0) {
+                self.call.endpoint.observe_rejection();
+            } else {
+                self.call.measure(Moment::Responded);
+            }
         }
 
         if is_grpc && grpc_status.is_none() {
+            if self.call.timing.is_some() && self.call.endpoint.recovers_by_head() {
+                self.call.count(None, "");
+            }
+
             let Call { endpoint, exchange, timing, .. } = self.call;
             return Some(PendingStatus {
                 backend: Arc::clone(backend),
@@ -116,7 +132,7 @@ impl Drop for Observation<'_> {
             self.call.count(Some(Symptom::Failure), "timeout");
         } else {
             // A client with a deadline of its own cancels the request.
-            self.call.measure(false);
+            self.call.measure(Moment::Cancelled);
         }
     }
 }
@@ -124,26 +140,39 @@ impl Drop for Observation<'_> {
 impl Drop for PendingStatus {
     fn drop(&mut self) {
         let Self { backend, endpoint, exchange, timing } = &*self;
-        let Outcome { grpc_status, failure, .. } = *exchange.outcome();
-        // With neither, the client or the proxy has ended a stream that the instance was serving.
-        let symptom =
-            if failure == Some(Failure::Reset) { Some(Symptom::Failure) } else { grpc_status.and_then(grpc_symptom) };
+        let Outcome { grpc_status, failure, sent, .. } = *exchange.outcome();
+        let (symptom, reason) = match failure {
+            Some(Failure::Reset) => (Some(Symptom::Failure), "5xx"),
+            Some(Failure::RequestTimeout | Failure::IdleTimeout) if sent == 0 => (Some(Symptom::Failure), "timeout"),
+            // A quiet watch ends like this, and so does a call that hangs.
+            _ if sent == 0 && grpc_status.is_none() => return,
+            // Without a status, the client or the proxy has ended a stream that the instance was serving.
+            _ => (grpc_status.and_then(grpc_symptom), "5xx"),
+        };
 
-        Call { target: backend.target_of(endpoint), endpoint, exchange, timing: *timing }.count(symptom, "5xx");
+        if symptom.is_some() {
+            endpoint.observe_late_failure();
+        }
+        Call { target: backend.target_of(endpoint), endpoint, exchange, timing: *timing }.count(symptom, reason);
     }
 }
 
 impl Call<'_> {
     /// Compares the time so far with the other instances' latency.
-    fn measure(&mut self, has_responded: bool) {
+    fn measure(&mut self, moment: Moment) {
         let Some(timing) = &mut self.timing else { return };
-        // Until then the instance may be waiting for the client.
-        let Some(request_ended) = self.exchange.outcome().request_ended else { return };
+        let request_ended = match (moment, self.exchange.outcome().request_ended) {
+            // The instance may be waiting for the client.
+            (Moment::Waiting, None) => return,
+            // Some clients end a request just before they cancel it.
+            (Moment::Cancelled, _) | (Moment::Responded, None) => timing.sent,
+            (_, Some(ended)) => ended,
+        };
 
         let now = Instant::now();
         let latency = now.duration_since(timing.sent.max(request_ended));
         let is_slow = !timing.is_counted && self.target.is_slow(self.endpoint, latency, now);
-        if has_responded || is_slow {
+        if moment == Moment::Responded || is_slow {
             self.endpoint.observe_latency(latency);
         }
         if is_slow {
