@@ -69,6 +69,7 @@ async fn burst_long_link_and_unread_bodies_do_no_harm() {
         Scenario { protocol: "http2", neighbour: Some(Load::UNREAD_UPLOADS), ..plain },
         Scenario {
             protocol: "http",
+            path: Path::Gateway,
             neighbour: Some(Load::UNREAD_DOWNLOADS),
             load: Load { hold_ms: 2000, ..Load::SMALL },
             ..plain

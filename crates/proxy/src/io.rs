@@ -7,6 +7,7 @@ pub mod copy;
 pub(crate) mod holders;
 pub(crate) mod memory;
 pub mod socket;
+mod socket_budget;
 pub(crate) mod stream;
 pub(crate) mod unix;
 pub(crate) mod wake_filter;

@@ -159,10 +159,14 @@ impl Arrivals {
         &self.0.window
     }
 
-    /// See [`Window::review`].
-    pub(super) fn review_window(&self, cx: &Context<'_>, resize: impl FnOnce(u32) -> Result<(), h2::Error>) {
-        // Each body has a handle, besides about two of the connection itself.
-        self.0.window.review(Arc::strong_count(&self.0).saturating_sub(2), cx, resize);
+    /// See [`Window::review`]. Each stream has a handle, besides the `own_handles` of the connection itself.
+    pub(super) fn review_window(
+        &self,
+        own_handles: usize,
+        cx: &Context<'_>,
+        resize: impl FnOnce(u32) -> Result<(), h2::Error>,
+    ) -> bool {
+        self.0.window.review(Arc::strong_count(&self.0).saturating_sub(own_handles), cx, resize)
     }
 
     /// Sends the window updates that h2 has deferred as too small. After narrowing, no data would come to cause them.

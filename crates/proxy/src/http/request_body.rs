@@ -163,6 +163,10 @@ impl<B> Source<B> {
         if retained.len() + data.len() <= self.limit
             && RETAINED.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_ok()
         {
+            if retained.spare_capacity_mut().len() < data.len() {
+                // Doubling would take up to twice the limit.
+                retained.reserve_exact(data.len() + retained.len() / 8);
+            }
             retained.extend_from_slice(data);
         } else {
             self.release();

@@ -1,7 +1,7 @@
 //! Sizes the stream windows of one HTTP/2 connection: wide on a long link, and narrow while unread data fills the budget.
 //!
 //! h2 has one size for all streams of a connection, which a SETTINGS frame changes at any time. Unlike a WINDOW_UPDATE,
-//! that can be taken back, so idle streams cost the budget nothing.
+//! that can be taken back. The peer may take long to react, so windows also narrow as soon as many streams open.
 
 mod budget;
 mod settings_ack;
@@ -14,7 +14,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub(super) use budget::{Budget, INITIAL_WINDOW, edge_window};
+use budget::USUAL;
+pub(super) use budget::{Budget, edge_window};
 pub(super) use settings_ack::SettingsAck;
 
 /// A stream whose reader takes a window of data within this many round trips is limited by that window.
@@ -23,6 +24,8 @@ const LIMITED_ROUND_TRIPS: u32 = 3;
 const LONG_ROUND_TRIP: Duration = Duration::from_micros(500);
 /// How long each step of a narrowed window stays. Some servers limit the rate of SETTINGS frames.
 const NARROW_TIME: Duration = Duration::from_secs(1);
+/// How long the largest number of streams limits growth.
+const PEAK_TIME: Duration = Duration::from_secs(5);
 
 /// What a connection and its bodies share.
 pub(super) struct Window {
@@ -31,6 +34,8 @@ pub(super) struct Window {
     unread: AtomicUsize,
     /// Whether the size may have to change. Most connections never set it.
     needs_review: AtomicBool,
+    /// The number of streams at which it narrows.
+    streams_max: AtomicUsize,
     is_urgent: AtomicBool,
     state: Mutex<State>,
 }
@@ -41,10 +46,14 @@ struct State {
     changed: Instant,
     is_acknowledged: bool,
     has_narrowed: bool,
+    /// Whether any change has narrowed it.
+    was_narrow: bool,
     /// The shortest time until an acknowledgement. TCP's own estimate would end at a mesh gateway.
     round_trip: Option<Duration>,
     /// Whether the size has limited a stream since then.
     is_limiting: bool,
+    peak_streams: usize,
+    peaked: Instant,
 }
 
 /// Measures how fast the reader of a large body takes its data.
@@ -56,16 +65,23 @@ pub(super) struct Pace {
 
 impl Default for Window {
     fn default() -> Self {
+        let budget = Budget::of_process();
+        let size = budget.open_connection();
         let state = State {
-            size: INITIAL_WINDOW as usize,
+            size,
+            peak_streams: 0,
+            peaked: Instant::now(),
             changed: Instant::now(),
             is_acknowledged: false,
             has_narrowed: false,
+            was_narrow: false,
             round_trip: None,
             is_limiting: false,
         };
+
         Self {
-            budget: Budget::of_process(),
+            budget,
+            streams_max: budget::streams_max(size).into(),
             unread: 0.into(),
             needs_review: false.into(),
             is_urgent: false.into(),
@@ -74,11 +90,21 @@ impl Default for Window {
     }
 }
 
+impl Drop for Window {
+    fn drop(&mut self) {
+        self.budget.close_connection();
+    }
+}
+
 impl Window {
+    pub(super) fn size(&self) -> u32 {
+        self.state.lock().size as u32
+    }
+
     /// Counts bytes that now wait for their reader.
     pub(super) fn hold(&self, bytes: usize) {
         self.budget.hold(bytes);
-        if self.unread.fetch_add(bytes, Ordering::Relaxed) > budget::NEGLIGIBLE {
+        if self.unread.fetch_add(bytes, Ordering::Relaxed) + bytes > budget::NEGLIGIBLE {
             self.needs_review.store(true, Ordering::Relaxed);
         }
     }
@@ -102,30 +128,52 @@ impl Window {
         self.state.lock().round_trip.is_some()
     }
 
+    /// The connection window of a client. It lets the unread data grow only so far before the next review, so a client
+    /// that is too busy sending to read a SETTINGS frame must pause.
+    pub(super) fn connection_window(&self, maximum: u32) -> u32 {
+        let headroom = budget::headroom().max(2 * self.state.lock().size);
+        (self.unread.load(Ordering::Relaxed) + headroom).min(maximum as usize) as u32
+    }
+
     /// Calls `resize` if the connection's `streams` need another size. Its task calls this after each poll.
-    pub(super) fn review(&self, streams: usize, cx: &Context<'_>, resize: impl FnOnce(u32) -> Result<(), h2::Error>) {
-        if !self.needs_review.load(Ordering::Relaxed) {
-            return;
+    /// Returns true if a review has found that the peer uses the right size.
+    pub(super) fn review(
+        &self,
+        streams: usize,
+        cx: &Context<'_>,
+        resize: impl FnOnce(u32) -> Result<(), h2::Error>,
+    ) -> bool {
+        let has_too_many = streams >= self.streams_max.load(Ordering::Relaxed);
+        if !has_too_many && !self.needs_review.load(Ordering::Relaxed) {
+            return false;
         }
         let mut state = self.state.lock();
         if !state.is_acknowledged {
-            return;
+            return false;
         }
 
-        let size =
-            self.budget.usage(self.unread.load(Ordering::Relaxed), streams).window(state.size, state.is_limiting);
-        if size > state.size && state.size < INITIAL_WINDOW as usize && state.changed.elapsed() < NARROW_TIME {
-            return;
+        let usage = self.budget.usage(self.unread.load(Ordering::Relaxed), state.peak(streams));
+        let mut size = usage.window(state.size, state.is_limiting);
+        if has_too_many {
+            size = size.min(usage.narrower(state.size));
+        }
+        if size > state.size && state.size < USUAL && state.was_narrow && state.changed.elapsed() < NARROW_TIME {
+            return true;
         }
 
         if size != state.size {
             // It fails until h2 has seen the last acknowledgement.
             if resize(size as u32).is_err() {
-                return;
+                return false;
             }
             tracing::debug!(size, streams, "resized HTTP/2 stream windows");
 
+            // A window that has grown beside that many streams stays until as many more open.
+            let idle = if size > state.size && size <= USUAL { streams } else { 0 };
+            self.streams_max.store(budget::streams_max(size).saturating_add(idle), Ordering::Relaxed);
+
             state.has_narrowed = size < state.size;
+            state.was_narrow |= state.has_narrowed;
             state.size = size;
             state.changed = Instant::now();
             state.is_acknowledged = false;
@@ -134,7 +182,8 @@ impl Window {
         }
 
         state.is_limiting = false;
-        self.needs_review.store(size < INITIAL_WINDOW as usize, Ordering::Relaxed);
+        self.needs_review.store(size < USUAL || !state.is_acknowledged, Ordering::Relaxed);
+        state.is_acknowledged
     }
 
     /// Records the peer's acknowledgement of a SETTINGS frame. Returns whether that frame has narrowed the windows.
@@ -144,6 +193,17 @@ impl Window {
 
         state.round_trip = Some(state.round_trip.map_or(elapsed, |shortest| shortest.min(elapsed)));
         !std::mem::replace(&mut state.is_acknowledged, true) && state.has_narrowed
+    }
+}
+
+impl State {
+    /// Records the number of open streams, and returns its recent maximum.
+    fn peak(&mut self, streams: usize) -> usize {
+        if streams >= self.peak_streams || self.peaked.elapsed() >= PEAK_TIME {
+            self.peak_streams = streams;
+            self.peaked = Instant::now();
+        }
+        self.peak_streams
     }
 }
 

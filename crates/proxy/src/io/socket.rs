@@ -22,7 +22,7 @@ const KEEPALIVE_TRIES: u32 = 4;
 const STAGGER: Duration = Duration::from_millis(250);
 /// The most bytes that a socket queues beyond those in flight. The kernel would take megabytes for a slow reader,
 /// charge them to the cgroup, and send them before any other stream's.
-const UNSENT_BYTES: u32 = 128 * 1024;
+pub(super) const UNSENT_BYTES: u32 = 128 * 1024;
 /// Listen backlog; the default of `net.core.somaxconn`, which caps it.
 pub(super) const BACKLOG: u32 = 4096;
 

@@ -14,6 +14,7 @@ use tokio_rustls::{TlsStream, client};
 
 use crate::io::buffer::Buffer;
 use crate::io::memory::{self, Pressure};
+use crate::io::socket_budget::SocketShare;
 
 /// A read of this size counts as bulk data for the memory guard.
 const BULK: usize = 4 * 1024;
@@ -31,6 +32,7 @@ struct Transport {
     kind: Kind,
     /// Whether the last read brought in bulk data.
     is_bulk: bool,
+    share: SocketShare,
 }
 
 enum Kind {
@@ -74,7 +76,7 @@ impl From<client::TlsStream<Self>> for Stream {
 
 impl Stream {
     fn new(kind: Kind) -> Self {
-        Self { transport: Transport { kind, is_bulk: false }, peeked: Bytes::new() }
+        Self { transport: Transport { kind, is_bulk: false, share: SocketShare::default() }, peeked: Bytes::new() }
     }
 
     /// The underlying socket.
@@ -140,6 +142,7 @@ impl Stream {
     ) -> Poll<io::Result<bool>> {
         // Most polls find nothing, and need no buffer.
         if self.transport.is_idle(cx) {
+            self.transport.share.mark_drained();
             return Poll::Pending;
         }
         let mut buffer = ready!(Buffer::poll_read(cx, &mut self.transport))?;
@@ -187,7 +190,27 @@ impl AsyncRead for Stream {
     }
 }
 
+impl Kind {
+    /// `None` if the stream beneath has the socket's share of the budget.
+    fn own_socket(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Plain(socket) => Some(socket),
+            Self::Tls(tls) => Some(&tls.stream.get_ref().0.socket),
+            Self::Nested(_) => None,
+        }
+    }
+}
+
 impl Transport {
+    #[inline]
+    fn prepare_write(&mut self, bytes: usize) {
+        if bytes >= BULK
+            && let Some(socket) = self.kind.own_socket()
+        {
+            self.share.limit_unsent(socket);
+        }
+    }
+
     /// Whether a read would find nothing. The task is then woken when that changes.
     fn is_idle(&self, cx: &mut Context<'_>) -> bool {
         match &self.kind {
@@ -210,7 +233,7 @@ impl Tls {
 impl AsyncRead for Transport {
     /// Every byte that a connection can make the proxy hold passes here, so the memory guard applies here.
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { kind, is_bulk } = self.get_mut();
+        let Self { kind, is_bulk, share } = self.get_mut();
         let reader: Pin<&mut (dyn AsyncRead + Unpin)> = match kind {
             Kind::Plain(socket) => Pin::new(socket),
             Kind::Tls(tls) => Pin::new(&mut **tls),
@@ -227,11 +250,17 @@ impl AsyncRead for Transport {
             ready!(reader.poll_read(cx, &mut piece))?;
             let count = piece.filled().len();
             space.advance(count);
-        } else {
-            ready!(reader.poll_read(cx, space))?;
+        } else if reader.poll_read(cx, space)?.is_pending() {
+            share.mark_drained();
+            return Poll::Pending;
         }
+
         let count = space.filled().len() - before;
         *is_bulk = count >= BULK;
+        if *is_bulk && let Some(socket) = kind.own_socket() {
+            share.add_read(socket, count);
+        }
+
         if count > 0 && memory::pressure() >= if *is_bulk { Pressure::Critical } else { Pressure::Exhausted } {
             space.set_filled(before);
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, "the proxy is near its memory limit")));
@@ -273,7 +302,8 @@ impl AsyncRead for Tls {
 }
 
 impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.transport.prepare_write(bytes.len());
         self.get_mut().writer().poll_write(cx, bytes)
     }
 
@@ -282,7 +312,10 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().transport.kind {
+        let transport = &mut self.get_mut().transport;
+        transport.prepare_write(parts.iter().map(|part| part.len()).sum());
+
+        match &mut transport.kind {
             Kind::Plain(socket) => poll_send(socket, cx, parts),
             Kind::Tls(tls) => Pin::new(&mut tls.stream).poll_write_vectored(cx, parts),
             Kind::Nested(tls) => Pin::new(&mut **tls).poll_write_vectored(cx, parts),

@@ -33,7 +33,6 @@ use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
 use crate::http::send_backlog::SendBacklog;
 use crate::http::server::{CONNECTION_WINDOW, RESET_STREAMS_MAX, SEND_BUFFER};
-use crate::http::window::INITIAL_WINDOW;
 use crate::io::socket;
 use crate::io::stream::Stream;
 
@@ -86,14 +85,14 @@ impl Http2 {
     pub(super) async fn handshake(stream: Stream, tasks: &Tasks) -> io::Result<Self> {
         socket::limit_unacknowledged(stream.socket(), Some(OUTAGE_MAX));
         let link = Link::new(stream, Hop::Http2);
+        let arrivals = Arrivals::default();
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(INITIAL_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
+        builder.initial_window_size(arrivals.window().size()).initial_connection_window_size(CONNECTION_WINDOW);
         builder.initial_max_send_streams(INITIAL_STREAMS).max_send_buffer_size(SEND_BUFFER).enable_push(false);
         builder.max_header_list_size(HEADER_LIST_MAX).max_concurrent_reset_streams(RESET_STREAMS_MAX);
         // Frames in flight after a cancellation count towards both limits for the connection's life.
         builder.max_local_error_reset_streams(None).data_frame_budget(usize::MAX);
         // No pings: an older sidecar passes them to the application, and gRPC servers disconnect for frequent ones.
-        let arrivals = Arrivals::default();
         let (io, batch) = Batch::pair(link.clone(), 0, arrivals.clone());
         let (sender, mut connection) = builder.handshake(io).await.map_err(io::Error::other)?;
 
@@ -101,8 +100,10 @@ impl Http2 {
         let mut settling = Some(settling);
         let bodies = arrivals.clone();
         let connection = poll_fn(move |cx| {
+            // First too, so that the server gets narrower windows before the requests that have caused them.
+            bodies.review_window(3, cx, |size| connection.set_initial_window_size(size));
             let polled = Pin::new(&mut connection).poll(cx);
-            bodies.review_window(cx, |size| connection.set_initial_window_size(size));
+            bodies.review_window(3, cx, |size| connection.set_initial_window_size(size));
             if settling.is_some() && bodies.window().is_settled() {
                 settling = None;
             }
@@ -170,6 +171,8 @@ impl Http2 {
         exchange: &Arc<Exchange>,
         is_reused: bool,
     ) -> Result<Response<Download>, SendError> {
+        // It counts as a stream until the body does.
+        let arrivals = self.0.arrivals.clone();
         let opened = self.0.sender.clone().send_request(head.into(), body.is_end_stream());
         let (mut response, stream) = opened.map_err(|error| SendError::new(SendErrorKind::Unprocessed, error))?;
         let mut completion = None;
@@ -194,7 +197,7 @@ impl Http2 {
         if head.headers.iter().map(|(name, it)| name.as_str().len() + it.len()).sum::<usize>() > RESPONSE_HEAD_MAX {
             return Err(SendError::malformed(HEAD_TOO_LARGE));
         }
-        let body = Http2Body::new(stream, &head.headers, completion, &self.0.arrivals);
+        let body = Http2Body::new(stream, &head.headers, completion, &arrivals);
         let body = Download { body, meter: self.0.claims.meter_download(exchange) };
         Ok(Response { head: head.into(), body })
     }

@@ -35,7 +35,7 @@ use crate::http::http2_body::{Arrivals, Http2Body};
 use crate::http::message::Refused;
 use crate::http::response::{BodyError, ResponseBody};
 use crate::http::send_backlog::SendBacklog;
-use crate::http::window::{INITIAL_WINDOW, edge_window};
+use crate::http::window::edge_window;
 use crate::io::socket;
 use crate::telemetry::metrics::count;
 use crate::telemetry::span::spawn_stream;
@@ -61,9 +61,11 @@ impl Server {
         io.filter = Some(Box::new((PseudoHeaders::new(), ProtocolErrors::default())));
         let limits = &self.client.limits;
         let watchdog = self.client.idle_timeout.map(Watchdog::new);
-        let connection_window = if self.client.is_at_edge() { edge_window() } else { CONNECTION_WINDOW };
+        let window_max = if self.client.is_at_edge() { edge_window() } else { CONNECTION_WINDOW };
+        let arrivals = Arrivals::default();
         let mut builder = h2::server::Builder::new();
-        builder.initial_window_size(INITIAL_WINDOW).initial_connection_window_size(connection_window);
+        builder.initial_window_size(arrivals.window().size());
+        builder.initial_connection_window_size(arrivals.window().connection_window(window_max));
         builder.max_concurrent_streams(limits.streams).max_send_buffer_size(SEND_BUFFER);
         builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
         builder.max_pending_accept_reset_streams(limits.pending_resets);
@@ -71,7 +73,6 @@ impl Server {
         // Small frames do not stay in h2, and its budget would count those that cross a reset for the connection's life.
         builder.data_frame_budget(usize::MAX);
 
-        let arrivals = Arrivals::default();
         let (io, batch) = Batch::pair(io, HTTP2_PREFACE.len(), arrivals.clone());
         let next_alarm = |is_closing| watchdog.as_ref().map_or_else(Fuse::terminated, |it| it.alarm(is_closing).fuse());
         let serving = pin!(async {
@@ -85,7 +86,9 @@ impl Server {
                         self.begin_stream(stream, &arrivals, watchdog.as_ref().map(Watchdog::open_stream));
                     }
 
-                    arrivals.review_window(cx, |size| connection.set_initial_window_size(size));
+                    if arrivals.review_window(2, cx, |size| connection.set_initial_window_size(size)) {
+                        connection.set_target_window_size(arrivals.window().connection_window(window_max));
+                    }
                     Poll::Pending
                 });
                 tokio::select! {

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::http::server::SEND_BUFFER;
 use crate::io::memory;
 
-pub(in crate::http) const INITIAL_WINDOW: u32 = 256 * 1024;
+pub(super) const USUAL: usize = 256 * 1024;
+/// The window of very many streams or connections: about the default of HTTP/2.
+const CROWDED: usize = 64 * 1024;
 /// One frame.
 const NARROWEST: usize = 16 * 1024;
 const WIDEST: usize = 32 * 1024 * 1024;
@@ -22,6 +24,7 @@ pub(in crate::http) struct Budget {
     unread: AtomicUsize,
     /// The bodies that have yielded more than a few small frames.
     bulk_bodies: AtomicUsize,
+    connections: AtomicUsize,
 }
 
 /// What decides the window of one connection.
@@ -31,6 +34,7 @@ pub(super) struct Usage {
     /// The unread bytes of the process, and of this connection.
     total: usize,
     own: usize,
+    /// The most that it has recently had open.
     streams: usize,
 }
 
@@ -54,6 +58,16 @@ impl Budget {
         self.bulk_bodies.load(Ordering::Relaxed) * SEND_BUFFER > limit() / 16
     }
 
+    /// Returns the connection's first window. A burst of connections could fill theirs before any narrows.
+    pub(super) fn open_connection(&self) -> usize {
+        let others = self.connections.fetch_add(1, Ordering::Relaxed);
+        if 2 * others * USUAL < commitment(limit()) { USUAL } else { CROWDED }
+    }
+
+    pub(super) fn close_connection(&self) {
+        self.connections.fetch_sub(1, Ordering::Relaxed);
+    }
+
     pub(super) fn hold(&self, bytes: usize) {
         self.unread.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -75,9 +89,24 @@ impl Budget {
     }
 }
 
-/// The connection window of a gateway's client, which may ignore narrower stream windows.
+/// The largest connection window of a gateway's client, which may ignore narrower stream windows.
 pub(in crate::http) fn edge_window() -> u32 {
-    (limit() / 4).min(4 * WIDEST) as u32
+    commitment(limit()) as u32
+}
+
+/// What a client may send between two reviews of its windows.
+pub(super) fn headroom() -> usize {
+    commitment(limit()) / 8
+}
+
+/// The number of streams at which windows of `size` narrow, before any data has arrived.
+pub(super) fn streams_max(size: usize) -> usize {
+    if size <= CROWDED { usize::MAX } else { commitment(limit()) / size }
+}
+
+/// What the windows of one connection may add up to.
+fn commitment(limit: usize) -> usize {
+    (limit / 4).min(4 * WIDEST)
 }
 
 fn limit() -> usize {
@@ -85,30 +114,46 @@ fn limit() -> usize {
 }
 
 impl Usage {
+    /// The window that follows one of `size` at [`streams_max`]. A large step, because more streams may be on their way.
+    pub(super) fn narrower(self, size: usize) -> usize {
+        if size > USUAL && 2 * self.streams * USUAL < commitment(self.limit) {
+            USUAL
+        } else if self.own > NEGLIGIBLE {
+            NARROWEST
+        } else {
+            CROWDED / 2
+        }
+    }
+
     /// The window that follows one of `size`. `is_limiting` says that a stream could use more.
     pub(super) fn window(self, size: usize, is_limiting: bool) -> usize {
         let Self { limit, total, own, streams } = self;
-        let budget = limit / 8 * 3;
+        let budget = limit / 4;
         // The connection's streams may fill half of what the other connections leave.
         let share = budget.saturating_sub(total.saturating_sub(own)) / 2 / streams.max(1);
 
         // Hundreds of streams fill the rest of the budget before the peer reacts.
-        let threshold = if share < INITIAL_WINDOW as usize / 2 { budget / 12 } else { budget / 3 };
+        let threshold = if share < USUAL / 2 { budget / 12 } else { budget / 3 };
         // In one step, because more streams may be on their way and the next step would come too late.
         if total >= threshold && own > NEGLIGIBLE && size > share {
             return NARROWEST;
         }
 
-        let grown = (size * GROWTH).min(limit / 16).min(WIDEST);
-        let desired = if is_limiting { grown } else { size }.max(INITIAL_WINDOW as usize);
-        // While readers keep up, windows stay empty and may exceed the budget together.
-        let unbacked = match size < INITIAL_WINDOW as usize {
+        // It leaves room for twice the streams.
+        let committed = commitment(limit) / 2 / streams.max(2);
+        // Most of many streams may be idle, so they do not keep a moving one below the usual window.
+        let desired =
+            if is_limiting { (size * GROWTH).min(committed).max(USUAL) } else { committed.clamp(CROWDED, USUAL) };
+
+        let allowed = desired.min(if total < budget / 12 || own == 0 && size < USUAL {
             // Step by step, because the streams that have filled the budget may still be open.
-            true if total < budget / 12 || own == 0 => 2 * size,
-            false if total < budget / 12 => desired,
-            _ => 0,
-        };
-        let allowed = desired.min(unbacked.max(share / 2));
+            if size < USUAL { 2 * size } else { desired }
+        } else if size < USUAL {
+            // Many narrowed connections would each take the same free memory.
+            (share / 2).min(budget / 2 / (total / own).max(1) / streams.max(1))
+        } else {
+            share / 2
+        });
 
         if allowed >= 2 * size || allowed == desired { allowed.max(size) } else { size }
     }
@@ -123,7 +168,10 @@ mod tests {
         // MiB unread in the process and in the connection, streams, KiB before, whether it limits a stream, KiB after.
         for case @ (total, own, streams, before, is_limiting, after) in [
             (0, 0, 1, 256, false, 256),
-            (0, 0, 1000, 256, true, 1024),
+            (0, 0, 1, 256, true, 1024),
+            (0, 0, 1000, 256, true, 256),
+            (0, 0, 1000, 64, false, 64),
+            (0, 0, 1000, 64, true, 128),
             (0, 0, 1, 4096, true, 8192),
             (16, 16, 2, 8192, true, 8192),
             (16, 16, 500, 256, true, 16),

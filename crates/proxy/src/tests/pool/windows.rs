@@ -38,3 +38,21 @@ async fn streams_go_on_after_their_windows_have_narrowed() {
         assert!(stream.capacity() < 128 * 1024, "a new stream has a window of {}", stream.capacity());
     }
 }
+
+#[tokio::test]
+async fn many_streams_narrow_the_windows_before_any_data_arrives() {
+    FORCED_LIMIT.set(Some(16 << 20));
+    let mesh = Mesh::start(Protocol::Grpc, 1).await;
+    let (client, mut application, first) = start(&mesh).await;
+
+    let mut calls = vec![first];
+    while calls.len() < 20 {
+        calls.push(application.respond(request(&client)).await);
+    }
+
+    let last = calls.last_mut().unwrap();
+    for stream in [&mut last.to_client, &mut last.to_server] {
+        stream.reserve_capacity(1 << 20);
+        assert!(stream.capacity() <= 64 * 1024, "a new stream has a window of {}", stream.capacity());
+    }
+}
