@@ -7,7 +7,7 @@ use std::time::Duration;
 use lictor_runtime::Rng;
 use tokio::time::Instant;
 
-use super::vitals::{self, SLOW_MARGIN, Symptom, Verdict, Vitals};
+use super::vitals::{SLOW_MARGIN, Symptom, Verdict, Vitals};
 use super::{Endpoint, Target};
 
 /// A request that counts as awaiting its response head until it is dropped.
@@ -99,7 +99,7 @@ impl Target {
 
     /// Whether a call that takes `latency` at `endpoint` is slow beside the others.
     pub(crate) fn is_slow(&self, endpoint: &Endpoint, latency: Duration, now: Instant) -> bool {
-        latency > SLOW_MARGIN && vitals::is_slow(latency, self.serving_beside(endpoint, now))
+        latency > SLOW_MARGIN && endpoint.vitals().is_slow(latency, self.serving_beside(endpoint, now))
     }
 
     /// Counts the result of a request that was `sent` then.

@@ -72,6 +72,8 @@ pub(super) struct Vitals {
     rejected_share: f32,
     /// Whether a gRPC call has failed after a sound response head.
     fails_late: bool,
+    /// Whether its latest call could not have gone to every endpoint, as under a zone preference.
+    is_preferred: bool,
     suspicion: f32,
     good_results: usize,
     first_call: Option<Instant>,
@@ -97,26 +99,31 @@ pub(super) enum Verdict {
     AllSick,
 }
 
-/// Whether a call that takes `latency` is slow beside the `others`.
-pub(super) fn is_slow(latency: Duration, others: impl Iterator<Item = Vitals>) -> bool {
-    let bound = latency.saturating_sub(SLOW_MARGIN).as_secs_f32() / SLOW_FACTOR;
-    let mut measured = 0;
-    let mut faster = 0;
-    let mut has_untried = false;
+impl Vitals {
+    /// Whether a call that takes `latency` is slow beside the `others`.
+    pub(super) fn is_slow(&self, latency: Duration, others: impl Iterator<Item = Self>) -> bool {
+        let bound = latency.saturating_sub(SLOW_MARGIN).as_secs_f32() / SLOW_FACTOR;
+        let mut measured = 0;
+        let mut faster = 0;
+        let mut has_untried = false;
 
-    for other in others {
-        has_untried |= other.first_call.is_none();
-        if let Some(mean) = other.latency {
-            measured += 1;
-            faster += usize::from(mean < bound);
+        for other in others {
+            has_untried |= other.first_call.is_none();
+            if let Some(mean) = other.latency {
+                measured += 1;
+                faster += usize::from(mean < bound);
+            }
         }
+
+        if measured == 0 {
+            // Without a preference the others get the next calls, which then show their real latency.
+            return self.is_preferred && has_untried && ASSUMED_LATENCY < bound;
+        }
+
+        // A majority, so that one fast endpoint does not get all calls.
+        2 * faster > measured
     }
 
-    // A majority, so that one fast endpoint does not get all calls.
-    if measured == 0 { has_untried && ASSUMED_LATENCY < bound } else { 2 * faster > measured }
-}
-
-impl Vitals {
     pub(super) fn add_latency(&mut self, latency: Duration) {
         let sample = latency.as_secs_f32();
         // The mean of an avoided endpoint would take many trials to follow its recovery.
@@ -203,7 +210,8 @@ impl Vitals {
     }
 
     /// Counts a call that it gets.
-    pub(super) fn add_call(&mut self, now: Instant) {
+    pub(super) fn add_call(&mut self, is_preferred: bool, now: Instant) {
+        self.is_preferred = is_preferred;
         self.first_call.get_or_insert(now);
 
         if let Some(avoidance) = &mut self.avoidance {
