@@ -167,7 +167,9 @@ impl Pool {
     fn share(&self, client: &Arc<Client>, can_dial: bool) -> Option<Http2> {
         let shared = &mut self.connections.lock().shared;
         loop {
-            let may_open = can_dial && shared.len() < if self.is_per_caller { CALLERS_MAX } else { SEPARATE_MAX };
+            let limit = if self.is_per_caller { CALLERS_MAX } else { SEPARATE_MAX };
+            let is_scarce = shared.last().is_some_and(|(_, newest)| newest.is_scarce());
+            let may_open = can_dial && shared.len() < limit && !is_scarce;
             let mut best = None;
 
             for (index, (_, http2)) in shared.iter().enumerate() {

@@ -24,7 +24,7 @@ use super::listener::{Inbound, Listener};
 use super::mesh_ports::Port;
 use super::opening::Opening;
 use crate::http::message::Hop;
-use crate::io::alpn::{named_port, port_protocol};
+use crate::io::alpn::{named_port, port_protocol, scarce_protocol};
 use crate::io::connections::ConnectionGuard;
 use crate::io::memory;
 use crate::io::stream::{Stream, TLS_BUFFER};
@@ -78,7 +78,7 @@ impl Inbound {
         let outcome = tokio::select! {
             biased;
             () = self.tasks.stopping() => return None,
-            outcome = self.queued_handshake(opening, caller, own, &rules) => outcome.transpose()?,
+            outcome = self.queued_handshake(opening, caller, own, &rules, shared) => outcome.transpose()?,
         };
         self.counters.count_handshake(outcome.is_ok());
 
@@ -122,6 +122,7 @@ impl Inbound {
         caller: SocketAddr,
         own: Arc<Credential>,
         rules: &Rules,
+        shared: &Listener,
     ) -> io::Result<Option<Accepted>> {
         let began = Instant::now();
         timeout(HANDSHAKE_LIMIT, opening.readable()).await??;
@@ -135,7 +136,7 @@ impl Inbound {
         }
 
         // Boxed, so that a connection in the queue does not occupy its memory.
-        let mut handshake = Box::pin(timeout(remaining, self.handshake(opening, caller, own, rules)));
+        let mut handshake = Box::pin(timeout(remaining, self.handshake(opening, caller, own, rules, shared)));
         if let Ok(outcome) = timeout(SLOT_LIMIT, &mut handshake).await {
             return outcome?;
         }
@@ -151,6 +152,7 @@ impl Inbound {
         caller: SocketAddr,
         own: Arc<Credential>,
         rules: &Rules,
+        shared: &Listener,
     ) -> io::Result<Option<Accepted>> {
         let start = opening.hello().await?;
 
@@ -180,7 +182,10 @@ impl Inbound {
             Some(number) if !matches!(port, Port::Refused(_)) => Some(port_protocol(number)),
             _ => http_protocol(&start.client_hello(), rules.settings.protocol),
         };
-        if let Some(alpn) = alpn {
+        if let Some(mut alpn) = alpn {
+            if has_scarce_connections(shared, rules) && is_offered(&start.client_hello(), &scarce_protocol(&alpn)) {
+                alpn = scarce_protocol(&alpn);
+            }
             Arc::make_mut(&mut config).alpn_protocols = vec![alpn];
         }
 
@@ -214,6 +219,11 @@ impl Inbound {
 
         is_probed && self.ports.is_closed(number)
     }
+}
+
+/// Whether an eighth of `MaxInboundConnections` is in use. The rest is for connections that callers cannot do without.
+fn has_scarce_connections(shared: &Listener, rules: &Rules) -> bool {
+    rules.settings.max_connections.is_some_and(|limit| shared.open.open() >= limit as usize / 8)
 }
 
 /// The ALPN protocol to select among those offered. Selecting none never fails a handshake, and the first bytes decide

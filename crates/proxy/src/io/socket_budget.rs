@@ -95,7 +95,7 @@ impl SocketShare {
         self.size = SockRef::from(socket).recv_buffer_size().unwrap_or(0) as u32;
 
         // The readers of all active sockets may stall together.
-        let active = ACTIVE.lock().renew(&mut self.reviewed);
+        let active = ACTIVE.lock().renew(&mut self.reviewed, STARTED.elapsed().as_secs() as u32);
         let share = budget.saturating_sub(BACKLOG.load(Ordering::Relaxed)) / active.max(2);
 
         let is_locked = self.size as usize >= share;
@@ -116,9 +116,8 @@ impl Drop for SocketShare {
 }
 
 impl Active {
-    /// Moves a socket to the current second. Returns the number of active sockets.
-    fn renew(&mut self, reviewed: &mut Option<u32>) -> usize {
-        let now = STARTED.elapsed().as_secs() as u32;
+    /// Moves a socket to the second `now`. Returns the number of active sockets.
+    fn renew(&mut self, reviewed: &mut Option<u32>, now: u32) -> usize {
         if now != self.second {
             let previous = if now == self.second + 1 { self.current } else { 0 };
             *self = Self { second: now, current: 0, previous };
@@ -137,5 +136,24 @@ impl Active {
             1 => self.previous -= 1,
             _ => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn socket_is_active_once_until_it_closes_or_rests_for_a_second() {
+        let mut active = Active { second: 0, current: 0, previous: 0 };
+        let [mut busy, mut resting, mut closed] = [None; 3];
+
+        assert_eq!([&mut busy, &mut resting, &mut closed].map(|socket| active.renew(socket, 0)), [1, 2, 3]);
+        assert_eq!(active.renew(&mut busy, 1), 3);
+
+        active.remove(0);
+        assert_eq!(active.renew(&mut busy, 1), 2);
+        assert_eq!(active.renew(&mut busy, 2), 1);
+        assert_eq!(active.renew(&mut resting, 9), 1);
     }
 }

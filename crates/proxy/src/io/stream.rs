@@ -97,6 +97,12 @@ impl Stream {
         }
     }
 
+    /// The protocol that the TLS handshake has selected.
+    pub(crate) fn alpn_protocol(&self) -> Option<&[u8]> {
+        let Kind::Tls(tls) = &self.transport.kind else { return None };
+        tls.stream.get_ref().1.alpn_protocol()
+    }
+
     /// A secret that only the two ends of the TLS session can derive.
     pub(crate) fn export_secret(&self, label: &[u8]) -> Option<[u8; 16]> {
         let Kind::Tls(tls) = &self.transport.kind else { return None };

@@ -33,7 +33,8 @@ use super::rejections::{Rejections, Symptom};
 use crate::head::Head;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::message;
-use crate::io::alpn::port_protocol;
+use crate::http::message::Hop;
+use crate::io::alpn::{port_protocol, scarce_protocol};
 use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::copy::{End, Turn};
 use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
@@ -359,7 +360,8 @@ impl Dialer {
         };
         let mut config = config.map_err(PeerError::Untrusted)?;
         if let Some(protocol) = port.map(port_protocol).or_else(|| alpn.map(<[u8]>::to_vec)) {
-            Arc::make_mut(&mut config).alpn_protocols = vec![protocol];
+            let scarce = (alpn == Some(Hop::Http2.alpn())).then(|| scarce_protocol(&protocol));
+            Arc::make_mut(&mut config).alpn_protocols = std::iter::once(protocol).chain(scarce).collect();
         }
         let name = ServerName::try_from(target.sni.clone()).or_else(|_| mesh_server_name(&expected))?;
         Ok(Hello { config, name, port })

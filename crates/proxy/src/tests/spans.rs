@@ -99,8 +99,10 @@ async fn spans_of_both_proxies_join_the_callers_trace_while_tracing_is_on() {
     mesh.has_metric(r#"spans_total{outcome="exported"} 1"#).await;
 
     configure(&mesh, &settings, None).await;
+    // The pool's idle timeout may have passed during the export.
+    drop(application);
     write(&mut client, &request("01")).await;
-    assert!(respond(&mut application, &mut client).await.0.contains(PARENT));
+    assert!(respond(&mut mesh.accept().await, &mut client).await.0.contains(PARENT));
 }
 
 #[tokio::test]

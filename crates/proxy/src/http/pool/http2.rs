@@ -33,8 +33,8 @@ use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
 use crate::http::send_backlog::SendBacklog;
 use crate::http::server::{CONNECTION_WINDOW, RESET_STREAMS_MAX, SEND_BUFFER};
-use crate::io::socket;
 use crate::io::stream::Stream;
+use crate::io::{alpn, socket};
 
 /// The concurrent streams assumed until the server's settings arrive; the minimum that RFC 9113 recommends.
 const INITIAL_STREAMS: usize = 100;
@@ -54,6 +54,7 @@ struct Shared {
     link: Link,
     arrivals: Arrivals,
     claims: Arc<Claims>,
+    is_scarce: bool,
     /// Closes when the server's settings have arrived.
     unsettled: watch::Receiver<()>,
     opened: Instant,
@@ -84,6 +85,7 @@ impl Http2 {
     /// Starts HTTP/2 on `stream`. The connection closes when its handles and streams are gone.
     pub(super) async fn handshake(stream: Stream, tasks: &Tasks) -> io::Result<Self> {
         socket::limit_unacknowledged(stream.socket(), Some(OUTAGE_MAX));
+        let is_scarce = stream.alpn_protocol().is_some_and(alpn::is_scarce);
         let link = Link::new(stream, Hop::Http2);
         let arrivals = Arrivals::default();
         let mut builder = h2::client::Builder::new();
@@ -120,6 +122,7 @@ impl Http2 {
             link,
             arrivals,
             claims: Arc::default(),
+            is_scarce,
             unsettled,
             opened: Instant::now(),
             tasks: tasks.clone(),
@@ -128,6 +131,11 @@ impl Http2 {
 
     pub(super) fn claims(&self) -> &Claims {
         &self.0.claims
+    }
+
+    /// Whether the server has reported that it can spare no connections for keeping clients apart.
+    pub(super) fn is_scarce(&self) -> bool {
+        self.0.is_scarce
     }
 
     /// Whether the server's limit of streams is still expected.

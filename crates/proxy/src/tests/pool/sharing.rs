@@ -1,8 +1,11 @@
 //! Which calls share an HTTP/2 connection.
 
-use lictor_proxy_config::Protocol;
+use lictor_proxy_config::{InboundPlan, InboundSettings, Protocol};
+use lictor_types::intention::Action;
 
 use super::http2::{Application, connect, receive, request, start};
+use crate::inbound::intention::Rules;
+use crate::testing::intention;
 use crate::tests::http::Mesh;
 
 #[tokio::test]
@@ -24,6 +27,26 @@ async fn client_with_a_large_body_keeps_its_connection_and_others_get_another() 
         first.respond(request(&client)).await.exchange().await;
         second.respond(request(&connect(&mesh).await)).await.exchange().await;
     }
+}
+
+#[tokio::test]
+async fn caller_leaves_a_low_connection_limit_to_other_callers() {
+    let mesh = Mesh::start(Protocol::Grpc, 1).await;
+    let settings = InboundSettings { protocol: Protocol::Grpc, max_connections: Some(2), ..Default::default() };
+    let intentions = vec![intention("api", "web", Action::Allow)];
+    mesh.webs[0].rules.publish(Rules::of(InboundPlan {
+        service: "web".into(),
+        intentions,
+        settings,
+        ..Default::default()
+    }));
+
+    let (_client, mut application, mut large) = start(&mesh).await;
+    large.to_client.send_data(vec![0; 1 << 20].into(), false).unwrap();
+    receive(&mut large.at_client, 1 << 20).await;
+
+    application.respond(request(&connect(&mesh).await)).await.exchange().await;
+    assert_eq!(mesh.webs[0].inbound.connections.open(), 1);
 }
 
 #[tokio::test]
