@@ -133,11 +133,16 @@ fn run_all(harness: &Harness, seeds: Range<u64>, report: impl FnMut(u64, Outcome
     let work = || {
         while let Some(seed) = next() {
             let scenario = Scenario::generate(seed);
-            // Beside other seeds, the scheduler would find no CPU for it on a node with two cores.
-            let _exclusive = scenario.requests_much_cpu().then(|| node.write());
-            let _shared = (!scenario.requests_much_cpu()).then(|| node.read());
+            let outcome = if scenario.requests_much_cpu() {
+                // Beside other seeds, the scheduler would find no CPU for it on a node with two cores.
+                let _exclusive = node.write();
+                run(harness, seed, &scenario)
+            } else {
+                let _shared = node.read();
+                run(harness, seed, &scenario)
+            };
 
-            if let Some(result) = run(harness, seed, &scenario).transpose()
+            if let Some(result) = outcome.transpose()
                 && report.lock()(seed, result).is_break()
             {
                 *remaining.lock() = Range::default();
