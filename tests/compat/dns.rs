@@ -208,7 +208,8 @@ fn nodes_and_zone(dig: &Dig<'_>, agent: &Agent) {
         ("web.service.x.peer.consul A", "NXDOMAIN"),
         ("down.service.consul A", "NXDOMAIN"),
         ("nobody.query.consul A", "NXDOMAIN"),
-        ("consul A", "NXDOMAIN"),
+        ("consul A", "NOERROR"),
+        ("service.consul A", "NOERROR"),
         ("ext.node.consul AAAA", "NOERROR"),
     ] {
         dig.nothing(arguments, status);

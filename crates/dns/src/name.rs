@@ -156,6 +156,32 @@ impl Question {
     }
 }
 
+/// What lies below a name that is no lookup itself.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Descendants {
+    None,
+    Lookups,
+    /// Lookups, if this datacenter exists.
+    InDatacenter(String),
+}
+
+impl Descendants {
+    /// Reads `name`, which is inside `domain`.
+    pub(crate) fn parse(name: &Name, domain: &Name) -> Self {
+        let count = usize::from(name.num_labels()).saturating_sub(usize::from(domain.num_labels()));
+        let Some(labels) = name.iter().take(count).map(label).collect::<Option<Vec<_>>>() else { return Self::None };
+
+        // The beginnings of lookups, such that one completes each of their ancestors. The first is also an address.
+        for beginning in ["00000000", "a.service.b", "a.service"] {
+            let longer: Vec<String> = beginning.split('.').map(str::to_owned).chain(labels.iter().cloned()).collect();
+            let Question { target: Some(_), datacenter } = Question::of(&longer, RecordType::SRV) else { continue };
+
+            return datacenter.filter(|name| labels.contains(name)).map_or(Self::Lookups, Self::InDatacenter);
+        }
+        Self::None
+    }
+}
+
 /// Removes `<namespace>.ns` from a service lookup. Only this form can name a `NAMESPACE_NAME` longer than one label.
 fn without_namespace(labels: &[String]) -> Option<(Vec<String>, &str)> {
     let (lookup, datacenter) =
@@ -179,6 +205,10 @@ fn service(before: &[String]) -> Option<QueryTarget> {
     {
         // RFC 2782; `_tcp` asks for no tag.
         return Some(plain(name, (tag != "tcp").then(|| tag.to_owned()), false));
+    }
+    // It is the parent of those names.
+    if before == ["_tcp"] {
+        return None;
     }
     let (name, tags) = before.split_last()?;
     Some(plain(name, (!tags.is_empty()).then(|| tags.join(".")), false))

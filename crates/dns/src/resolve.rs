@@ -15,6 +15,7 @@ use lictor_rpc::datacenter::{SharedDatacenter, is_no_path, unexpected_answer};
 use lictor_types::error::ErrorKind;
 use lictor_types::prepared_query::PreparedQueryExecute;
 use lictor_types::query::ServiceQuery;
+use lictor_types::rpc::{Operation, Report};
 use lictor_types::{
     Answer, ApiError, CheckServiceNode, Consistency, Credential, Index, NodeName, Query, QueryOptions, Read, Rows,
     ServiceName, duration,
@@ -24,7 +25,7 @@ use tokio::time::Instant;
 use crate::answer::{Sections, Subject};
 use crate::cache::CacheValidity;
 use crate::handler::{DnsHandler, SERVER_TIMEOUT, Shared};
-use crate::name::{QueryTarget, Question, pointer};
+use crate::name::{Descendants, QueryTarget, Question, pointer};
 use crate::packet::{self, HEADER_BYTES};
 use crate::truncate::{Room, Style, encode, fit};
 use crate::{cname, recurse};
@@ -495,7 +496,7 @@ pub(crate) async fn resolved(ctx: &QueryContext<'_>, subject: &Subject<'_>) -> R
         _ => {}
     }
     let Question { target, datacenter } = Question::parse(subject.name, subject.domain, subject.kind);
-    let Some(target) = target else { return Ok(subject.absent()) };
+    let Some(target) = target else { return Box::pin(without_lookup(ctx, subject)).await };
     let Some(named) = datacenter.filter(|named| !named.eq_ignore_ascii_case(subject.datacenter)) else {
         return catalog_records(ctx, subject, target).await;
     };
@@ -507,6 +508,23 @@ pub(crate) async fn resolved(ctx: &QueryContext<'_>, subject: &Subject<'_>) -> R
         Err(error) if is_no_path(&error) => Ok(subject.absent()),
         result => result,
     }
+}
+
+/// Answers for a name such as `service.consul`. NXDOMAIN would deny all names below it (RFC 8020).
+async fn without_lookup(ctx: &QueryContext<'_>, subject: &Subject<'_>) -> Result<Sections, ApiError> {
+    let exists = match Descendants::parse(subject.name, subject.domain) {
+        Descendants::None => false,
+        Descendants::Lookups => true,
+        Descendants::InDatacenter(name) if name.eq_ignore_ascii_case(subject.datacenter) => true,
+        Descendants::InDatacenter(name) => {
+            // A host with our domain in its search list sends each short name here, and must not wait long for a denial.
+            let listing = ctx.agent.datacenter.operate(&ctx.token, Operation::Datacenters);
+            matches!(tokio::time::timeout(SERVER_TIMEOUT, listing).await, Ok(Ok(Report::Datacenters(all)))
+                if all.iter().any(|known| known.datacenter.eq_ignore_ascii_case(&name)))
+        }
+    };
+
+    Ok(if exists { subject.no_data() } else { subject.absent() })
 }
 
 /// Looks up `target` in the target datacenter's catalog.

@@ -108,9 +108,26 @@ async fn srv_targets_include_address_records() {
 }
 
 #[tokio::test]
+async fn no_ancestor_of_a_lookup_is_denied() {
+    let dns = TestDns::of_instances(Vec::new());
+
+    for parent in
+        ["_tcp.service.dc1", "_tcp", "node.dc1.dc", "service.shop.ns", "service.east.peer", "addr", "query", "connect"]
+    {
+        let labels: Vec<&str> = parent.split('.').chain(["consul."]).collect();
+        for name in (0..labels.len()).map(|first| labels[first..].join(".")) {
+            let got = dns.lookup(&name, RecordType::A).await;
+            let counts = (got.answers.len(), got.authorities.len());
+            assert_eq!((got.metadata.response_code, counts), (ResponseCode::NoError, (0, 1)), "{name}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn nxdomain_and_nodata_differ() {
     let all_critical = TestDns::of_instances(vec![row("c", "10.0.0.3", "", CheckStatus::Critical)]);
-    for name in ["web.service.consul.", "web.service.dc9.consul.", "consul.", "x.y.consul."] {
+    for name in ["web.service.consul.", "web.service.dc9.consul.", "dc9.consul.", "service.dc9.consul.", "x.y.consul."]
+    {
         let got = all_critical.lookup(name, RecordType::A).await;
         assert_eq!(got.metadata.response_code, ResponseCode::NXDomain, "{name}");
         assert!(got.answers.is_empty() && got.authorities[0].record_type() == RecordType::SOA, "{name}");
