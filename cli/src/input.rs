@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use crate::output::Failure;
 
-/// Input size limit, far above that of a KV value or config entry.
-const INPUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Input size limit, above that of the largest `kv export`.
+const INPUT_BYTES_MAX: u64 = 512 * 1024 * 1024;
 
 /// Reads an entire file.
 ///

@@ -44,6 +44,7 @@ pub(crate) struct SuggestFlags {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Intention {
+    source_peer: Option<String>,
     pub source_name: String,
     pub destination_name: String,
     pub precedence: u32,
@@ -60,9 +61,10 @@ impl Intention {
     }
 }
 
-/// All intentions that the token can read.
+/// The intentions between this mesh's services that the token can read.
 pub(crate) async fn list(servers: &Servers) -> Result<Vec<Intention>> {
-    Ok(servers.get::<Option<Vec<Intention>>>("/v1/connect/intentions", &[]).await?.unwrap_or_default())
+    let all: Option<Vec<Intention>> = servers.get("/v1/connect/intentions", &[]).await?;
+    Ok(all.into_iter().flatten().filter(|intention| intention.source_peer.is_none()).collect())
 }
 
 pub(crate) async fn run(cluster: &Cluster, Verb::Suggest(flags): Verb) -> Result<Report> {

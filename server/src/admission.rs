@@ -33,7 +33,12 @@ fn is_urgent(command: &Command) -> bool {
 
 /// How many of a write queue's slots may be in use before this command is rejected.
 pub(crate) fn permits_for(command: &Command, permits: usize) -> usize {
-    if is_urgent(command) { permits } else { permits - permits / RESERVED_ONE_IN }
+    if is_urgent(command) { permits } else { ordinary_permits(permits) }
+}
+
+/// Likewise, for a write that is not urgent.
+pub(crate) fn ordinary_permits(permits: usize) -> usize {
+    permits - permits / RESERVED_ONE_IN
 }
 
 /// The server's rate limiters.
@@ -84,7 +89,16 @@ impl Admission {
     /// # Errors
     /// 503 with Consul's message on the leader, where no other server can take the write; otherwise 429.
     pub(crate) fn write(&self, command: &Command, is_leader: bool) -> Result<(), ApiError> {
-        let taken = if is_urgent(command) { self.writes.take_on_credit() } else { self.writes.take() };
+        self.take_write(is_urgent(command), is_leader)
+    }
+
+    /// Like [`Self::write`]. No extended write is urgent.
+    pub(crate) fn extended_write(&self, is_leader: bool) -> Result<(), ApiError> {
+        self.take_write(false, is_leader)
+    }
+
+    fn take_write(&self, is_urgent: bool, is_leader: bool) -> Result<(), ApiError> {
+        let taken = if is_urgent { self.writes.take_on_credit() } else { self.writes.take() };
         let Err(over) = taken else { return Ok(()) };
         self.exceeded.writes.increment();
         let reason = if is_leader { (ErrorKind::Overloaded, AT_THE_LEADER) } else { (ErrorKind::TooMany, ELSEWHERE) };

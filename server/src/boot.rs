@@ -126,6 +126,7 @@ impl RunningAgent {
 
     /// Applies the settings that [`Config`] has no field for, after the start and after a reload.
     pub fn set_extensions(&self, extensions: lictor_config::Extensions) {
+        self.agent.local.limit_services(extensions.max_services);
         if let Mode::Server(server) = &self.mode {
             *server.core.datacenter.options.extensions.write() = extensions;
             server.core.datacenter.options.reloaded.notify_one();
@@ -364,6 +365,7 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
         LocalSettings::new(identity.clone(), &config, fs, resolver.clone(), clock.clone(), rng.clone(), tasks.clone());
     let local = Local::start(settings)?;
     core.datacenter.ask_primary_with(local.tokens());
+    core.datacenter.registrations.local.get_or_init(|| Arc::downgrade(&local));
     let agent = Arc::new(Agent {
         identity,
         datacenter: core.datacenter.clone(),

@@ -53,6 +53,7 @@ use crate::cluster::Cluster;
 use crate::datacenter::writer::RaftWriter;
 use crate::features::Features;
 use crate::history::History;
+use crate::kv_listings::KvListings;
 use crate::leader::autopilot::HealthTable;
 use crate::leader::ca::issuer::Issuers;
 use crate::leader::coordinates::CoordinateBatch;
@@ -67,6 +68,7 @@ use crate::peering::Peerings;
 use crate::permissions::Permissions;
 use crate::raft::Consensus;
 use crate::raft_operations::RaftOperations;
+use crate::registrations::Registrations;
 use crate::replication::Replication;
 use crate::signer::Signer;
 use crate::state_hash::{StateHashSettings, StateHasher};
@@ -108,6 +110,8 @@ pub struct ServerDatacenter {
     pub(crate) oidc: Oidc,
     pub(crate) issuers: Issuers,
     pub(crate) peerings: Arc<Peerings>,
+    pub(crate) registrations: Registrations,
+    pub(crate) kv_listings: Arc<KvListings>,
 
     // The state of request handling and of the leader tasks.
     pub(crate) admission: Admission,
@@ -170,6 +174,7 @@ impl ServerDatacenter {
         tasks.spawn(keepalives::run(Arc::clone(self)));
         tasks.spawn(crate::load::monitor(Arc::clone(self)));
         tasks.spawn(reports::run(Arc::clone(self)));
+        tasks.spawn(Arc::clone(&self.kv_listings).expire());
         tasks.spawn_to_end(crate::audit_log::run(Arc::clone(self), tasks.clone()));
 
         let mut pacer = self.published.watches().pace();
@@ -303,7 +308,10 @@ impl Datacenter for ServerDatacenter {
     }
 
     fn execute<'a>(&'a self, credential: &'a Credential, command: ExtendedCommand) -> Boxed<'a, ExtendedResponse> {
-        Box::pin(self.execute_with_retries(credential, command))
+        match command {
+            ExtendedCommand::ChangeRegistration(change) => Box::pin(self.registrations.forward(credential, change)),
+            command => Box::pin(self.execute_with_retries(credential, command)),
+        }
     }
 
     fn inquire<'a>(

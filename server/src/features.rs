@@ -10,12 +10,17 @@ use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
 use lictor_rpc::forward::RpcPool;
 use lictor_state::published::Published;
 use lictor_types::prepared_query::PreparedService;
-use lictor_types::{ApiError, Credential, ServiceIntentions, issuer, namespace_wildcard};
+use lictor_types::{ApiError, Credential, RequestId, ServiceIntentions, issuer, namespace_wildcard};
 use parking_lot::RwLock;
 
 use crate::leader::ca::written_config;
 use crate::raft::Consensus;
 use crate::shared::Shared;
+
+/// Servers that apply an extended write once per request ID.
+const EXTENDED_REQUEST_IDS: &str = "extended-request-ids";
+/// Servers that count a reaped tombstone only for its own prefixes, from the first log entry with this name on.
+pub(crate) const REAPED_PREFIXES: &str = "reaped-prefixes";
 
 /// Timeout of the request for another server's features.
 const REQUEST_LIMIT: Duration = Duration::from_secs(1);
@@ -40,8 +45,14 @@ impl Features {
 
     /// The features of this server.
     pub(crate) fn own(&self) -> BTreeSet<String> {
-        let mut features =
-            vec![namespace_wildcard::FEATURE, issuer::FEATURE, crate::acl::oidc::KIND, written_config::FEATURE];
+        let mut features = vec![
+            namespace_wildcard::FEATURE,
+            issuer::FEATURE,
+            crate::acl::oidc::KIND,
+            written_config::FEATURE,
+            EXTENDED_REQUEST_IDS,
+            REAPED_PREFIXES,
+        ];
 
         let extensions = self.extensions.read();
         if extensions.peering_enabled {
@@ -52,6 +63,15 @@ impl Features {
         }
 
         features.into_iter().map(str::to_owned).collect()
+    }
+
+    /// The request ID of the current extended write, if it has one and every server supports that.
+    pub(crate) async fn request_id(&self) -> Option<RequestId> {
+        let request_id = *lictor_rpc::origin::current().request_id?;
+        let is_supported = self.published.look(|store| store.has_extended_replies())
+            || self.common().await.contains(EXTENDED_REQUEST_IDS);
+
+        is_supported.then_some(request_id)
     }
 
     /// Rejects the first use of peering unless every server can take part.

@@ -16,6 +16,9 @@ const LATE: Duration = Duration::from_millis(600);
 const STALL: Duration = Duration::from_secs(3);
 /// How long the server counts as busy afterwards, while it reads what has arrived meanwhile.
 const BUSY_FOR: Duration = Duration::from_secs(2);
+/// A sidecar hangs up between these two times after the last byte from its server.
+const HANGS_UP_FROM: Duration = Duration::from_secs(20);
+const HANGS_UP_UNTIL: Duration = Duration::from_secs(30);
 
 /// The lateness of the request workers' timers, and the backlog of the server port.
 pub(crate) struct Load {
@@ -51,7 +54,17 @@ impl Load {
         ticks.is_overdue_by(LATE) || ticks.last_late.is_some_and(|at| at.elapsed() < period)
     }
 
-    pub(crate) fn has_stalled_within(&self, period: Duration) -> bool {
+    /// Whether what the server reads now may have waited through a stall.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.has_stalled_within(HANGS_UP_UNTIL) && self.is_busy()
+    }
+
+    /// Whether a sidecar may have closed its stream because of a stall. It was last served without one at `served_at`.
+    pub(crate) fn explains_close(&self, served_at: Option<Instant>) -> bool {
+        self.is_behind() && served_at.is_none_or(|at| at.elapsed() >= HANGS_UP_FROM)
+    }
+
+    fn has_stalled_within(&self, period: Duration) -> bool {
         let ticks = self.ticks.lock();
         ticks.is_overdue_by(STALL) || ticks.last_stall.is_some_and(|at| at.elapsed() < period)
     }
@@ -75,5 +88,25 @@ pub(crate) async fn monitor(datacenter: Arc<ServerDatacenter>) {
         datacenter.load.tick();
         datacenter.cluster.poll_leader();
         sleep(TICK).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_long_stall_explains_a_close_and_only_until_the_server_has_caught_up() {
+        let server = crate::testing::server().await;
+        let load = &server.datacenter.load;
+
+        for (seconds, explains) in [(5, false), (25, true)] {
+            let served_at = Some(Instant::now());
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            assert_eq!(load.explains_close(served_at), explains, "{seconds} s");
+
+            sleep(BUSY_FOR + TICK).await;
+            assert!(!load.explains_close(served_at), "after {seconds} s");
+        }
     }
 }

@@ -48,7 +48,6 @@ use lictor_types::{Access, ApiError, Command, ConfigKind, Requirement, Resource,
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::cluster::Cluster;
 use crate::datacenter::writer::RaftWriter;
 use crate::datacenter::{ServerDatacenter, ServerSettings};
 use crate::features::Features;
@@ -140,7 +139,6 @@ pub(crate) struct Peerings {
     scans: throttle::Throttle,
     /// The newest certificate for peers.
     certificate: Mutex<Option<listener::Certificate>>,
-    cluster: Arc<Cluster>,
     permissions: Arc<Permissions>,
     writer: Arc<RaftWriter>,
     features: Arc<Features>,
@@ -157,7 +155,6 @@ pub(crate) struct Peerings {
 impl Peerings {
     pub(crate) fn new(
         shared: &Shared,
-        cluster: &Arc<Cluster>,
         permissions: &Arc<Permissions>,
         writer: &Arc<RaftWriter>,
         features: &Arc<Features>,
@@ -168,7 +165,6 @@ impl Peerings {
             addresses: watch::Sender::default(),
             scans: throttle::Throttle::default(),
             certificate: Mutex::default(),
-            cluster: Arc::clone(cluster),
             permissions: Arc::clone(permissions),
             writer: Arc::clone(writer),
             features: Arc::clone(features),
@@ -243,7 +239,7 @@ impl Peerings {
 
     async fn edit(&self, Peering { name, id, .. }: &Peering, edit: Edit) -> Result<bool, ApiError> {
         let change = ExtendedChange::Peering(PeeringChange { name: name.clone(), id: id.clone(), edit });
-        self.writer.propose_extended(Authorized::system(LeaderTask::Replicate, change)).await
+        self.writer.propose_extended(None, Authorized::system(LeaderTask::Replicate, change)).await
     }
 
     /// Stores what `update` makes of the newest version of `of`, or of `of` itself if that is new. Writes nothing if

@@ -33,7 +33,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("crates/dns", &["types", "runtime", "rpc", "config", "agent-core"]),
     ("crates/grpc", &["types", "runtime", "identity", "envoy", "rpc", "config", "agent-core", "dns"]),
-    ("crates/agent", &["runtime", "identity", "gossip", "rpc", "config", "agent-core", "http-api", "dns", "grpc"]),
+    (
+        "crates/agent",
+        &["types", "runtime", "identity", "gossip", "rpc", "config", "agent-core", "http-api", "dns", "grpc"],
+    ),
     (
         "crates/proxy",
         &[

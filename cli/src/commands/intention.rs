@@ -115,6 +115,8 @@ struct IntentionJson {
     id: String,
     #[serde(rename = "SourceNS", skip_serializing_if = "String::is_empty")]
     source_ns: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    source_peer: String,
     source_name: String,
     #[serde(rename = "DestinationNS", skip_serializing_if = "String::is_empty")]
     destination_ns: String,
@@ -135,7 +137,8 @@ struct IntentionJson {
 
 impl IntentionJson {
     fn source(&self) -> String {
-        in_namespace(&self.source_ns, &self.source_name)
+        let name = in_namespace(&self.source_ns, &self.source_name);
+        if self.source_peer.is_empty() { name } else { format!("peer:{}/{name}", self.source_peer) }
     }
 
     fn destination(&self) -> String {
@@ -402,10 +405,23 @@ async fn list(api: &Api, format: Format) -> Result<Output, Failure> {
 
 async fn matching(api: &Api, flags: &MatchFlags) -> Result<Output, Failure> {
     let by = if flags.source { "source" } else { "destination" };
-    let response: Value = api
-        .get(MATCH, &[("by", by), ("name", &ServiceNames::lookup(api, &flags.name).await)])
-        .await
-        .map_err(Failure::because("Error matching the connection"))?;
+    let name = ServiceNames::lookup(api, &flags.name).await;
+    let failed = || Failure::because("Error matching the connection");
+    let mut response: Value = api.get(MATCH, &[("by", by), ("name", &name)]).await.map_err(failed())?;
+
+    // That endpoint omits the sources of peers, which a released proxy would take for local ones.
+    if !flags.source
+        && let Some(matched) = response.get_mut(&*name).and_then(Value::as_array_mut)
+    {
+        let all: Vec<Value> = api.get(ALL, &[]).await.map_err(failed())?;
+        for intention in all {
+            let is_match = [&*name, "*"].iter().any(|destination| intention["DestinationName"] == *destination);
+            if is_match && intention.get("SourcePeer").is_some() && !matched.contains(&intention) {
+                matched.push(intention);
+            }
+        }
+    }
+
     if flags.view.format == Format::Json {
         return Output::json(&response, 2);
     }

@@ -44,8 +44,9 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use lictor_config::{CheckSettings, Config, TlsFiles};
@@ -73,10 +74,11 @@ pub use registration::{unknown_check, unknown_service};
 pub use start::LocalSettings;
 pub use webhook::ask_url;
 
-/// Maximum service instances per agent.
-pub const SERVICES_MAX: usize = 8192;
-/// Maximum checks per agent.
-pub const CHECKS_MAX: usize = 16384;
+/// The default of `limits.max_services`.
+pub const SERVICES_MAX: usize = 65_536;
+/// The limit on checks that follows from it.
+pub const CHECKS_MAX: usize = CHECKS_PER_SERVICE * SERVICES_MAX;
+const CHECKS_PER_SERVICE: usize = 2;
 /// How long a change waits for the catalog before it is acknowledged anyway. Matches the RPC hold timeout.
 const SETTLE_LIMIT: Duration = Duration::from_secs(8);
 /// The shorter wait once servers have been unreachable for [`SETTLE_LIMIT`]. A recovered server responds within it.
@@ -115,6 +117,7 @@ pub struct Local {
     /// Queue to the task that applies changes.
     changes: mpsc::Sender<Change>,
     added: Mutex<Added>,
+    max_services: AtomicUsize,
     /// Held while a token is persisted and activated, so that both happen in the same order.
     replacing_token: tokio::sync::Mutex<()>,
     /// Definitions from configuration files.
@@ -166,6 +169,25 @@ impl Local {
     /// One instance.
     pub fn service(&self, id: &ServiceId) -> Option<NodeService> {
         self.state.lock().services.get(id).map(|entry| entry.service.clone())
+    }
+
+    /// Whether an instance is defined or runs on this machine, so that its ID means another instance elsewhere.
+    #[doc(hidden)]
+    pub fn is_of_this_machine(&self, service: &NodeService) -> bool {
+        let is_loopback =
+            |address: &str| address == "localhost" || address.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let runs_here =
+            ["", &self.identity.address].contains(&service.address.as_str()) || is_loopback(&service.address);
+
+        // Agents on loopback all share one machine.
+        (runs_here && !is_loopback(&self.identity.address))
+            || service.id.as_ref().is_some_and(|id| self.files.lock().services.contains_key(id))
+    }
+
+    /// Applies `limits.max_services`.
+    #[doc(hidden)]
+    pub fn limit_services(&self, limit: Option<u32>) {
+        self.max_services.store(limit.map_or(SERVICES_MAX, |limit| limit as usize), Ordering::Relaxed);
     }
 
     /// Every check by id.

@@ -21,7 +21,7 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 pub struct AgentMetrics {
     /// The registry.
     pub metrics: Arc<Metrics>,
-    /// Requests of the HTTP API, blocking ones included.
+    /// Requests of the HTTP API that reach no handler. The others have a sample for each route.
     pub http: Sample,
     /// Latency of authorization RPCs to the servers.
     pub rights: Sample,

@@ -22,6 +22,7 @@ use lictor_rpc::forward::Forwarder;
 use lictor_runtime::fs::{Fs, RealFs};
 use lictor_runtime::transport::{ALPN_RPC, SharedTransport};
 use lictor_runtime::{Clock, Resolver, Rng, Tasks};
+use lictor_types::Credential;
 use tokio::sync::watch;
 
 use crate::listeners::{self, Listeners};
@@ -97,6 +98,8 @@ pub struct ClientAgent {
     /// The agent's listeners.
     pub doors: Listeners,
     forwarder: Arc<Forwarder>,
+    /// The token of the last login, by which the servers distinguish this process from a successor.
+    login_token: watch::Receiver<Credential>,
     /// The active TLS files for RPC to the servers.
     rpc_files: Arc<FilesInForce>,
     fatal: watch::Sender<Option<String>>,
@@ -130,8 +133,8 @@ impl ClientAgent {
     /// Leaves the cluster gracefully. The servers remove the node from the member list and the catalog.
     pub async fn leave(&self) {
         self.agent.pools.leave().await;
-        let node = self.agent.identity.node_name.clone();
-        if let Err(error) = self.forwarder.leave(&self.agent.tokens.agent(), node).await {
+        let login_token = self.login_token.borrow().clone();
+        if let Err(error) = self.forwarder.leave_as(&login_token, self.agent.identity.member(), None).await {
             tracing::warn!(%error, "graceful leave failed; the node will be marked as failed");
         }
     }
@@ -270,6 +273,12 @@ async fn open_pools(
     Ok(())
 }
 
+/// Whether the agent follows servers that have lost their state. Only a mesh would lose something by that.
+fn joins_empty_cluster(agent: &Agent) -> bool {
+    agent.config.load().insecure
+        && agent.local.services().values().all(|service| service.kind.is_empty() && !service.connect.native)
+}
+
 async fn start(
     config: Config,
     roots: Roots,
@@ -309,6 +318,7 @@ async fn start(
         let (agent, forwarder) = (Arc::clone(&agent), Arc::clone(&forwarder));
         move || enter(&agent, &forwarder)
     };
+    let (logins, login_token) = watch::channel(Credential::anonymous());
     match login_credential {
         None => begin(),
         Some(login_credential) => {
@@ -332,13 +342,18 @@ async fn start(
             };
             let (agent, forwarder) = (Arc::clone(&agent), Arc::clone(&forwarder));
             tasks.spawn(async move {
-                let chain = session.login_or_resume().await;
+                let record_login = |token| drop(logins.send_replace(token));
+                let (chain, token) = session.login_or_resume_with_token().await;
+                record_login(token);
                 begin();
-                session.run((chain, None), forwarder, move || agent.tokens.agent(), |_| {}).await;
+
+                let joins = || joins_empty_cluster(&agent);
+                session.run_joining(joins, (chain, None), forwarder, || agent.tokens.agent(), record_login).await;
             });
         }
     }
-    let client = ClientAgent { agent, doors: listeners, forwarder, rpc_files, fatal, tasks: tasks.clone() };
+    let client =
+        ClientAgent { agent, doors: listeners, forwarder, login_token, rpc_files, fatal, tasks: tasks.clone() };
     client.reconfigure();
     Ok(client)
 }

@@ -39,6 +39,9 @@ pub struct Extensions {
     /// `audit_log`.
     #[doc(hidden)]
     pub audit_log: Option<String>,
+    /// `limits.max_services`.
+    #[doc(hidden)]
+    pub max_services: Option<u32>,
 }
 
 impl Default for Extensions {
@@ -52,6 +55,7 @@ impl Default for Extensions {
             issuer: None,
             change_history_enabled: true,
             audit_log: None,
+            max_services: None,
         }
     }
 }
@@ -91,6 +95,7 @@ pub(crate) fn extensions(keys: &Keys<'_>) -> Extensions {
         issuer: issuer(keys).and_then(Result::ok),
         change_history_enabled: keys.flag("enable_change_history").unwrap_or(true),
         audit_log: keys.text("audit_log").filter(|path| !path.is_empty()),
+        max_services: keys.count("limits.max_services").filter(|services| *services > 0),
     }
 }
 

@@ -179,6 +179,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
             ("http_max_conns_per_client", Integer),
             ("https_handshake_timeout", Duration),
             ("kv_max_value_size", Count),
+            ("max_services", Count),
             ("max_watches", Count),
             (
                 "namespace",

@@ -92,24 +92,59 @@ pub fn check(of: &mut Fields<'_, HealthCheck>) {
 
 /// Fields of `connect/intentions`.
 pub fn intention(of: &mut Fields<'_, Intention>) {
-    of.made_text("ID", Intention::id)
-        .text("Description", |it| &it.source.description)
-        .text("SourcePeer", |_| "")
+    intention_fields(of);
+}
+
+/// Likewise, for an intention with the peer of its source.
+#[doc(hidden)]
+pub fn peered_intention(of: &mut Fields<'_, (String, Intention)>) {
+    intention_fields(of);
+}
+
+trait IntentionRow: 'static {
+    fn intention(&self) -> &Intention;
+    fn peer(&self) -> &str;
+}
+
+impl IntentionRow for Intention {
+    fn intention(&self) -> &Intention {
+        self
+    }
+
+    fn peer(&self) -> &'static str {
+        ""
+    }
+}
+
+impl IntentionRow for (String, Intention) {
+    fn intention(&self) -> &Intention {
+        &self.1
+    }
+
+    fn peer(&self) -> &str {
+        &self.0
+    }
+}
+
+fn intention_fields<T: IntentionRow>(of: &mut Fields<'_, T>) {
+    of.made_text("ID", |row| row.intention().id())
+        .text("Description", |row| &row.intention().source.description)
+        .text("SourcePeer", T::peer)
         .text("SourceSamenessGroup", |_| "")
         .text("SourcePartition", |_| "")
         .text("SourceNS", |_| "default")
-        .text("SourceName", |it| &it.source.name)
+        .text("SourceName", |row| &row.intention().source.name)
         .text("DestinationPartition", |_| "")
         .text("DestinationNS", |_| "default")
-        .text("DestinationName", |it| &it.destination)
-        .text("SourceType", |it| &it.source.kind)
-        .text("Action", |it| match it.source.action_of_all() {
+        .text("DestinationName", |row| &row.intention().destination)
+        .text("SourceType", |row| &row.intention().source.kind)
+        .text("Action", |row| match row.intention().source.action_of_all() {
             Some(Action::Allow) => "allow",
             Some(Action::Deny) => "deny",
             None => "",
         })
-        .texts_by_key("Meta", |it| &it.meta)
-        .integer("Precedence", |it| it.source.precedence.into());
+        .texts_by_key("Meta", |row| &row.intention().meta)
+        .integer("Precedence", |row| row.intention().source.precedence.into());
 }
 
 /// Fields of `agent/members`.

@@ -7,9 +7,10 @@ use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
 
-use axum::body::{Body, HttpBody};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
+use futures_util::FutureExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use http_body_util::BodyExt;
 use lictor_agent_core::Agent;
@@ -20,13 +21,14 @@ use lictor_types::ApiError;
 use lictor_types::history::{Origin, USER_PARAMETER};
 use tokio::time::Instant;
 use tower::ServiceExt;
-use tower_http::compression::Compression;
 use tower_http::compression::predicate::{NotForContentType, Predicate, SizeAbove};
+use tower_http::compression::{Compression, CompressionLevel};
 
 use crate::error::{HandlerResult, text};
 use crate::params::Params;
 use crate::routes::Routes;
 use crate::server::Answers;
+use crate::shared_bodies::SHARED_FROM;
 use crate::{HttpState, guard};
 
 /// Minimum response size for compression, as in Consul.
@@ -69,14 +71,19 @@ impl Api {
         let encodings: Vec<HeaderValue> = request.headers().get_all(header::ACCEPT_ENCODING).iter().cloned().collect();
         let refused = guard::refused(&self.agent.config.load().http, &request).or(redirect);
         let origin = origin_of(&request);
-        let handling = match refused {
-            Some(refused) => Box::pin(ready(refused)),
+        let (handling, sample) = match refused {
+            Some(refused) => (ready(refused).boxed(), None),
             None => self.routes.handle(request, &self.state),
         };
         async move {
             let (mut response, relayed_via) = relay::observe(origin::scope(origin, handling)).await;
             // A write's response is exempt from the memory budget: an error would imply that nothing was written.
-            if is_get {
+            let is_shared =
+                is_get && response.body().size_hint().exact().is_some_and(|bytes| bytes >= SHARED_FROM as u64);
+            if is_shared {
+                response =
+                    Box::pin(self.shared(response, &encodings)).await.unwrap_or_else(IntoResponse::into_response);
+            } else if is_get {
                 response = counted(response).await.unwrap_or_else(IntoResponse::into_response);
             }
             if is_head {
@@ -88,12 +95,28 @@ impl Api {
             if let Some(via) = relayed_via.and_then(|via| HeaderValue::from_str(&via).ok()) {
                 response.headers_mut().insert(X_LICTOR_RELAYED_VIA, via);
             }
-            self.agent.figures.http.took(begin.elapsed());
-            if encodings.is_empty() || !worth_compressing().should_compress(&response) {
+            sample.as_ref().unwrap_or(&self.agent.figures.http).took(begin.elapsed());
+            if is_shared || encodings.is_empty() || !worth_compressing().should_compress(&response) {
                 return response;
             }
             Box::pin(compressed(response, encodings)).await
         }
+    }
+
+    /// Replaces a large body by the one that equal responses share, compressed if the client accepts that.
+    async fn shared(&self, response: Response, encodings: &[HeaderValue]) -> HandlerResult {
+        let wants_gzip = encodings.iter().any(accepts_gzip)
+            && worth_compressing().should_compress(&response)
+            && !response.headers().contains_key(header::CONTENT_ENCODING);
+
+        let (mut parts, body) = response.into_parts();
+        let body = self.state.bodies.share(buffered(body).await?, None)?;
+
+        if wants_gzip && let Some(gzip) = body.gzip().await {
+            parts.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+            return Ok(Response::from_parts(parts, gzip.into()));
+        }
+        Ok(Response::from_parts(parts, body.plain.clone().into()))
     }
 
     /// Adds the headers common to all responses.
@@ -120,6 +143,13 @@ fn origin_of(request: &Request) -> Origin {
     origin
 }
 
+fn accepts_gzip(encodings: &HeaderValue) -> bool {
+    encodings.to_str().unwrap_or_default().split(',').any(|encoding| {
+        let (name, weight) = encoding.split_once(';').unwrap_or((encoding, ""));
+        name.trim().eq_ignore_ascii_case("gzip") && weight.trim().trim_start_matches("q=").parse() != Ok(0.0_f32)
+    })
+}
+
 /// Matches all responses except small ones and snapshot archives.
 fn worth_compressing() -> impl Predicate {
     SizeAbove::new(COMPRESSED_FROM).and(NotForContentType::const_new("application/octet-stream"))
@@ -131,7 +161,11 @@ async fn compressed(response: Response, encodings: Vec<HeaderValue>) -> Response
     let echo = tower::service_fn(|request: Request<Response>| ready(Ok::<_, Infallible>(request.into_body())));
     let mut request = Request::new(response);
     request.headers_mut().extend(encodings.into_iter().map(|encoding| (header::ACCEPT_ENCODING, encoding)));
-    let Ok(response) = Compression::new(echo).compress_when(worth_compressing()).oneshot(request).await;
+    let Ok(response) = Compression::new(echo)
+        .quality(CompressionLevel::Fastest)
+        .compress_when(worth_compressing())
+        .oneshot(request)
+        .await;
     response.map(Body::new)
 }
 
@@ -145,10 +179,13 @@ pub(crate) async fn counted(response: Response) -> HandlerResult {
         return Ok(response);
     }
     let (parts, body) = response.into_parts();
-    // A body with an exact size is already buffered in one chunk.
-    let collected =
-        body.collect().await.map_err(|error| ApiError::failed(format!("failed to read the response body: {error}")))?;
-    Ok(Response::from_parts(parts, fair_queue::hold_until_written(collected.to_bytes())?.into()))
+    Ok(Response::from_parts(parts, fair_queue::hold_until_written(buffered(body).await?)?.into()))
+}
+
+/// The one chunk of a body with an exact size.
+async fn buffered(body: Body) -> Result<Bytes, ApiError> {
+    let collected = body.collect().await;
+    Ok(collected.map_err(|error| ApiError::failed(format!("failed to read the response body: {error}")))?.to_bytes())
 }
 
 /// Redirects a path with `//`, `.` or `..` to its clean form, as Go's mux does, so that a reverse proxy never sees one

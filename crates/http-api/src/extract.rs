@@ -23,7 +23,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use lictor_agent_core::acl::cache::Verdict;
 use lictor_agent_core::acl::resolver::SERVER_TIMEOUT;
 use lictor_rpc::datacenter::{SharedDatacenter, no_path};
-use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedQuery, ExtendedRead};
+use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedQuery, ExtendedRead, KvCursor};
 use lictor_rpc::peer_catalog;
 use lictor_types::command::Effect;
 use lictor_types::error::ErrorKind;
@@ -157,7 +157,7 @@ impl Caller {
     }
 
     /// Whether to pretty-print the response.
-    fn is_pretty(&self) -> bool {
+    pub(crate) fn is_pretty(&self) -> bool {
         self.params.has("pretty") || self.state.agent.identity.dev
     }
 
@@ -289,16 +289,34 @@ impl ReadContext {
     /// Like [`Self::read`], for an extended query. `None` from servers that do not know it, after blocking on the CA
     /// roots, which every token may read.
     pub(crate) async fn inquire(&self, query: ExtendedQuery) -> Result<(Meta, Option<ExtendedAnswer>), HttpError> {
-        let ExtendedRead { index, answer, filtered_by_acls, last_contact_millis, known_leader, .. } =
-            match self.datacenter().inquire(&self.credential, query, self.freshness).await {
+        let read = match self.datacenter().inquire(&self.credential, query, self.freshness).await {
+            Err(error) if error == extension::unsupported() => {
+                return Ok((self.read(Query::CaRoots).await?.0, None));
+            }
+            read => read?,
+        };
+        Ok((Meta::from_extended(&read, self.freshness.consistency, &self.credential), Some(read.answer)))
+    }
+
+    /// Reads the first page of a KV listing, and the cursor of the next, without blocking.
+    pub(crate) async fn read_first_page(&self, query: &Query) -> Result<(Meta, Answer, Option<KvCursor>), HttpError> {
+        // The default mode satisfies any `max_stale`.
+        let is_bounded = self.max_stale.is_some() && self.freshness.consistency == Consistency::Stale;
+        let consistency = if is_bounded { Consistency::Default } else { self.freshness.consistency };
+        let page = ExtendedQuery::KvPage(Box::new(query.clone()), None, Index(0));
+
+        let read =
+            match self.datacenter().inquire(&self.credential, page, QueryOptions { consistency, block: None }).await {
+                // A server of 0.5.0, or one that relays.
                 Err(error) if error == extension::unsupported() => {
-                    return Ok((self.read(Query::CaRoots).await?.0, None));
+                    return self.read_now(query.clone()).await.map(|(meta, answer)| (meta, answer, None));
                 }
                 read => read?,
             };
-        let filtered = filtered_by_acls && !self.credential.is_anonymous();
-        let consistency = self.freshness.consistency;
-        Ok((Meta { index, known_leader, last_contact_millis, consistency, cached: None, filtered }, Some(answer)))
+
+        let meta = Meta::from_extended(&read, consistency, &self.credential);
+        let ExtendedAnswer::KvPage(answer, cursor) = read.answer else { return unexpected() };
+        Ok((meta, *answer, cursor))
     }
 
     /// Like [`Self::read`], and applies `filter`, `near` and `merge-central-config`.
@@ -412,6 +430,12 @@ impl Meta {
             filtered: read.filtered_by_acls && !credential.is_anonymous(),
         };
         (meta, read.answer)
+    }
+
+    fn from_extended(read: &ExtendedRead, consistency: Consistency, credential: &Credential) -> Self {
+        let ExtendedRead { index, filtered_by_acls, last_contact_millis, known_leader, .. } = *read;
+        let filtered = filtered_by_acls && !credential.is_anonymous();
+        Self { index, known_leader, last_contact_millis, consistency, cached: None, filtered }
     }
 
     /// Consul's name for the consistency mode.

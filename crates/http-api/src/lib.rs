@@ -26,6 +26,7 @@ mod query_meta;
 mod revocation;
 mod routes;
 mod server;
+mod shared_bodies;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -53,6 +54,7 @@ struct HttpState {
     agent: Arc<Agent>,
     cache: Arc<cache::Cache>,
     leaves: LeafCerts,
+    bodies: shared_bodies::SharedBodies,
     merged_proxies: central_config::MergedProxies,
     acl: Arc<AclResolver>,
     /// Limits blocking queries that the agent serves without a server.
@@ -65,6 +67,7 @@ impl HttpState {
         let blocking = BlockingLimit::new(BLOCKING_QUERIES_MAX, exceeded);
         Self {
             acl: AclResolver::new(Arc::clone(&agent)),
+            bodies: shared_bodies::SharedBodies::new(&agent.tasks),
             agent,
             cache: Arc::default(),
             leaves: LeafCerts::default(),

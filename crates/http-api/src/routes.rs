@@ -1,14 +1,18 @@
 //! The routing table.
 
+#[cfg(test)]
+mod reference;
+
 use std::collections::HashMap;
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
 use axum::handler::Handler;
 use axum::response::Response;
 use foldhash::fast::RandomState;
 use http::{HeaderValue, Method, StatusCode, Uri, header};
+use lictor_runtime::metrics::{Metrics, Sample};
 use lictor_runtime::transport::Boxed;
 use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
 
@@ -33,7 +37,8 @@ type Call = Box<dyn Fn(Request, Arc<HttpState>) -> Boxed<'static, Response> + Se
 
 /// The handlers of one path, by method. Other methods get Consul's responses.
 struct Endpoint {
-    methods: Vec<(Method, Call)>,
+    /// With the durations of their requests, from the first one on.
+    methods: Vec<(Method, Call, OnceLock<Sample>)>,
     allow: String,
 }
 
@@ -55,7 +60,7 @@ impl Endpoint {
 
     fn with(mut self, method: Method, call: Call) -> Self {
         self.allow = format!("{},{method}", self.allow);
-        self.methods.push((method, call));
+        self.methods.push((method, call, OnceLock::new()));
         self
     }
 
@@ -138,18 +143,36 @@ impl Routes {
         folders.filter_map(|end| self.0.get(&path[..end]).map(|endpoint| (endpoint, end))).last()
     }
 
-    /// Routes a request to its handler.
-    pub(crate) fn handle(&self, mut request: Request, state: &Arc<HttpState>) -> Boxed<'static, Response> {
+    /// Routes a request to its handler. Also returns the sample for its duration, if it has a handler.
+    pub(crate) fn handle(
+        &self,
+        mut request: Request,
+        state: &Arc<HttpState>,
+    ) -> (Boxed<'static, Response>, Option<Sample>) {
         let Some((endpoint, name)) = self.find(request.uri().path()) else {
-            return Box::pin(ready(unrouted(&request, state)));
+            return (Box::pin(ready(unrouted(&request, state))), None);
         };
-        let Some(endpoint) = endpoint else { return Box::pin(ready(to_slash(request.uri()))) };
-        let Some((_, call)) = endpoint.methods.iter().find(|(method, _)| method == request.method()) else {
-            return Box::pin(ready(endpoint.without_handler(request.method())));
+        let Some(endpoint) = endpoint else { return (Box::pin(ready(to_slash(request.uri()))), None) };
+        let Some((method, call, sample)) = endpoint.methods.iter().find(|(method, ..)| method == request.method())
+        else {
+            return (Box::pin(ready(endpoint.without_handler(request.method()))), None);
         };
+
+        let route = &request.uri().path()[..name];
+        let sample = sample.get_or_init(|| route_sample(&state.agent.figures.metrics, method, route)).clone();
+
         request.extensions_mut().insert(NameAt(name));
-        call(request, Arc::clone(state))
+        (call(request, Arc::clone(state)), Some(sample))
     }
+}
+
+/// Labels a route as Consul does: `/v1/kv/` is `v1_kv_`.
+fn route_sample(metrics: &Metrics, method: &Method, route: &str) -> Sample {
+    // Labels are static, and each route gets here once.
+    let method: &str = method.to_string().leak();
+    let path: &str = route.trim_start_matches('/').replace('/', "_").leak();
+
+    metrics.sample("api.http", &[("method", method), ("path", path)])
 }
 
 /// Redirects to the same path with a trailing slash, as Go's mux does.

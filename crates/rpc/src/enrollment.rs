@@ -188,11 +188,17 @@ impl Session {
 
     /// Logs in, or falls back to the persisted certificate if the credential is no longer usable.
     pub async fn login_or_resume(&self) -> KeyedChain {
+        self.login_or_resume_with_token().await.0
+    }
+
+    /// Like [`Session::login_or_resume`], and also returns the login's token, which is anonymous without a login.
+    #[doc(hidden)]
+    pub async fn login_or_resume_with_token(&self) -> (KeyedChain, Credential) {
         let mut failures = 0;
 
         loop {
             let error = match self.try_next_server(&mut failures).await {
-                Ok(logged_in) => return logged_in.granted.chain,
+                Ok(LoggedIn { granted, .. }) => return (granted.chain, granted.grant.token),
                 Err(error) => error,
             };
 
@@ -203,7 +209,7 @@ impl Session {
                 tracing::info!(node = %self.node, not_after = %expiry(&chain),
                     "login credential is unusable; using the persisted certificate");
                 self.material.set_own(chain.clone());
-                return chain;
+                return (chain, Credential::anonymous());
             }
         }
     }
@@ -334,7 +340,13 @@ impl Session {
     /// Installs a certificate and persists it for the next start.
     async fn install(&self, chain_pem: &str, key_pem: &str) -> Result<KeyedChain, MaterialError> {
         let chain = KeyedChain::from_pem(chain_pem, key_pem)?;
-        chain.check_validity(self.clock.now())?;
+        match chain.check_validity(self.clock.now()) {
+            // Only the servers verify this certificate, and by their own clocks.
+            Err(MaterialError::NotYetValid(valid_from)) => {
+                tracing::warn!(valid_from, "this machine's clock is behind the servers'; synchronize it");
+            }
+            result => result?,
+        }
         self.material.set_own(chain.clone());
 
         if let Some(path) = self.kept.clone() {

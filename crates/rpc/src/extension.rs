@@ -6,6 +6,7 @@
 
 mod oidc;
 mod query;
+mod registration;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,7 @@ use minicbor::{Decode, Encode};
 
 pub use oidc::*;
 pub use query::*;
+pub use registration::*;
 
 /// Path of the gRPC method of commands.
 pub(crate) const METHOD: &str = "/lictor.Rpc/Execute";
@@ -89,9 +91,17 @@ pub enum ExtendedCommand {
         #[n(2)]
         server: String,
     },
+    /// Changes a registration of the server that receives it. A server's own agent sends it to whichever has that.
+    #[n(16)]
+    ChangeRegistration(#[n(0)] RegistrationChange),
 }
 
 impl ExtendedCommand {
+    /// Whether it is a user's write of the replicated state.
+    pub fn is_write(&self) -> bool {
+        self.is_of_user() && !matches!(self, Self::SignMeshGateway(_) | Self::Oidc(_))
+    }
+
     /// Whether any agent may send it, because its token authorizes it. Other commands pass only between servers.
     pub fn is_of_user(&self) -> bool {
         matches!(

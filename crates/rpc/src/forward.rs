@@ -8,7 +8,7 @@
 //! - A stale read includes every write acknowledged to this agent, whichever server serves it: a lagging server
 //!   forwards it to the leader or lets another server respond. It may be older only if no server has contact with a
 //!   leader for the hold timeout.
-//! - Blocking queries are capped to leave room on the connection for other calls. Excess ones are rejected. One
+//! - Blocking queries leave room on a connection for other calls. Beyond a few connections, they are rejected. One
 //!   that a full server rejects goes to the other servers.
 //! - A request that no server can serve fails after the hold timeout with the last server's error.
 
@@ -44,7 +44,7 @@ use lictor_types::{ApiError, Command, Consistency, Credential, Index, Outcome, Q
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::connection::{CONCURRENT_CALLS_MAX, RpcError};
+use crate::connection::RpcError;
 use crate::datacenter::{Datacenter, SharedDatacenter};
 use crate::enrollment::is_not_found;
 use crate::extension::{ExtendedCommand, ExtendedQuery, ExtendedResponse, InquiryResponse};
@@ -72,8 +72,8 @@ const CALL_SLACK: Duration = Duration::from_secs(3);
 /// Retry window for a write with an unknown outcome. Servers remember its id for at least 30 s. On top of this window,
 /// the write may wait in the batcher and then at a server, each for the 7 s hold timeout.
 const UNCERTAIN_RETRY_WINDOW: Duration = Duration::from_secs(12);
-/// Maximum concurrent blocking queries. An eighth of the connection's streams is reserved for other calls.
-const BLOCKING_QUERIES_MAX: usize = (CONCURRENT_CALLS_MAX - CONCURRENT_CALLS_MAX / 8) as usize;
+/// Maximum concurrent blocking queries: more than an agent has HTTP connections.
+const BLOCKING_QUERIES_MAX: usize = 5 * pool::BLOCKING_CALLS_MAX;
 /// Prefix of every error that originates on a server.
 const PREFIX: &str = "rpc error making call: ";
 

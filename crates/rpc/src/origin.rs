@@ -2,8 +2,8 @@
 //!
 //! Within a process it is a task-local value. In a message it is a field that released servers skip.
 
-use lictor_types::encoding;
 use lictor_types::history::Origin;
+use lictor_types::{RequestId, encoding};
 use minicbor::{Decode, Decoder, Encode};
 
 tokio::task_local! {
@@ -18,6 +18,29 @@ pub fn scope<F: Future>(origin: Origin, request: F) -> impl Future<Output = F::O
 /// The origin of the current request. That of a background task is empty.
 pub fn current() -> Origin {
     ORIGIN.try_with(Origin::clone).unwrap_or_default()
+}
+
+/// Runs `request` with the current origin as `edit` changes it.
+#[doc(hidden)]
+pub fn edited<F: Future>(edit: impl FnOnce(&mut Origin), request: F) -> impl Future<Output = F::Output> {
+    let mut origin = current();
+    edit(&mut origin);
+    scope(origin, request)
+}
+
+/// Runs the attempts of `command` under one request ID if it is a write: that of its sender, or else `new_id`.
+#[doc(hidden)]
+pub fn with_request_id<F: Future>(
+    is_write: bool,
+    new_id: impl FnOnce() -> RequestId,
+    command: F,
+) -> impl Future<Output = F::Output> {
+    let identify = move |origin: &mut Origin| {
+        if is_write && origin.request_id.is_none() {
+            origin.request_id = Some(Box::new(new_id()));
+        }
+    };
+    edited(identify, command)
 }
 
 /// Encodes the map `message` with the current origin.

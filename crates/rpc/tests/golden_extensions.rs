@@ -11,8 +11,8 @@ use lictor_peering::{
     TrustBundle, Verb,
 };
 use lictor_rpc::extension::{
-    ExtendedAnswer, ExtendedCommand, ExtendedOutcome, ExtendedQuery, ExtendedRead, Inquiry, InquiryResponse,
-    OidcCommand,
+    ExtendedAnswer, ExtendedCommand, ExtendedOutcome, ExtendedQuery, ExtendedRead, Inquiry, InquiryResponse, KvCursor,
+    OidcCommand, RegistrationChange,
 };
 use lictor_types::ca::CaSettings;
 use lictor_types::history::{Actor, HistoryQuery, Origin};
@@ -100,6 +100,28 @@ fn written_ca_config_is_stable() {
         "extended-written-ca-config",
         (command, ExtendedQuery::WrittenCaConfig, ExtendedAnswer::WrittenCaConfig(config)),
     );
+}
+
+#[test]
+fn kv_pages_are_stable() {
+    let mut cursor = KvCursor::default();
+    cursor.listing = 1;
+    cursor.index = Index(2);
+    cursor.start = "a/b".into();
+
+    let query = ExtendedQuery::KvPage(Box::new(Query::KvList("a/".into())), Some(cursor.clone()), Index(3));
+    check("extended-kv-page", (query, ExtendedAnswer::KvPage(Box::new(Answer::Keys(Vec::new())), Some(cursor))));
+}
+
+#[test]
+fn registration_changes_are_stable() {
+    let changes = [
+        RegistrationChange::UpdateCheck("ttl".parse().unwrap(), lictor_types::CheckStatus::Warning, "slow".into()),
+        RegistrationChange::DeregisterCheck("ttl".parse().unwrap()),
+        RegistrationChange::DeregisterService("web".parse().unwrap()),
+        RegistrationChange::SetMaintenance("web".parse().unwrap(), Some("deploy".into())),
+    ];
+    check("extended-commands-registration", changes.map(ExtendedCommand::ChangeRegistration).to_vec());
 }
 
 #[test]

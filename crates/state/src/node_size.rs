@@ -1,13 +1,23 @@
-//! Counts the instances and checks of a node, for the limit on the registrations of a pod.
+//! Which instances and checks a node has, and how many.
 
 use lictor_types::transaction::{RowVerb, TransactionOperation};
-use lictor_types::{Command, HealthCheck, NodeName, NodeService};
+use lictor_types::{CheckId, Command, HealthCheck, NodeName, NodeService, ServiceId};
 
 use crate::store::Store;
 use crate::tables::checks::check_id;
 use crate::tables::nodes::node_key;
 
 impl Store {
+    #[doc(hidden)]
+    pub fn has_instance(&self, node: &NodeName, id: &ServiceId) -> bool {
+        self.services.get(&node_key(node), id.as_str()).is_some()
+    }
+
+    #[doc(hidden)]
+    pub fn has_check(&self, node: &NodeName, id: &CheckId) -> bool {
+        self.checks.get(&node_key(node), id.as_str()).is_some()
+    }
+
     /// How many instances and checks `node` has once `command` has added its own; `None` if it adds none there.
     pub fn size_after(&self, node: &NodeName, command: &Command) -> Option<usize> {
         let key = node_key(node);

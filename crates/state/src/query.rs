@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 
 use lictor_types::intention::{Action, WILDCARD, decide};
 use lictor_types::query::ServiceQuery;
-use lictor_types::reserved_keys::hidden_under;
 use lictor_types::{Access, Answer, Index, Node, NodeName, Query, Resource, Session};
 
 use crate::access::{Authorized, Rules};
 use crate::changes::Table;
 use crate::store::{INITIAL_INDEX, Store};
 use crate::tables::intentions::Destination;
-use crate::tables::kv::StoredEntry;
 use crate::tables::nodes::node_key;
 
 /// A query result with its index and ACL filtering flag.
@@ -102,11 +100,12 @@ impl Store {
             Query::Coordinates => self.all_coordinates(filter),
             Query::CoordinatesOf(name) => self.coordinates_of(filter, name),
             Query::KvGet(key) => self.kv_get(key),
-            Query::KvList(prefix) => (
-                self.kv.index_under(prefix, &self.indexes),
-                Answer::KvEntries(self.readable_under(filter, prefix).map(|(key, stored)| stored.entry(key)).collect()),
-            ),
-            Query::KvKeys(it) => (self.kv.index_under(&it.prefix, &self.indexes), Answer::Keys(self.keys(filter, it))),
+            Query::KvList(prefix) => {
+                (self.kv.index_under(prefix, &self.indexes), self.entries(filter, prefix, "", usize::MAX).0)
+            }
+            Query::KvKeys(keys) => {
+                (self.kv.index_under(&keys.prefix, &self.indexes), self.keys(filter, keys, "", usize::MAX).0)
+            }
             Query::Nodes(meta) => (self.indexes.of_table(Table::Nodes), Answer::Nodes(self.nodes_with(filter, meta))),
             Query::Node(name) => self.node(filter, name),
             Query::Services(meta) => {
@@ -191,16 +190,6 @@ impl Store {
         // A missing key returns the table's index, which is never below that of its deletion.
         let index = stored.map_or_else(|| self.indexes.of_table(Table::Kv), |stored| stored.modify_index);
         (index, Answer::KvEntry(stored.map(|stored| stored.entry(key))))
-    }
-
-    fn readable_under<'a>(
-        &'a self,
-        filter: &'a mut Filter<'_>,
-        prefix: &'a str,
-    ) -> impl Iterator<Item = (&'a str, &'a StoredEntry)> + 'a {
-        let hidden = hidden_under(prefix);
-        let visible = self.kv.under(prefix).filter(move |(key, _)| !hidden.iter().any(|it| key.starts_with(it)));
-        visible.filter(move |(key, _)| filter.may_read(Resource::Key, key))
     }
 
     fn nodes_with(&self, filter: &mut Filter<'_>, meta: &BTreeMap<String, String>) -> Vec<Node> {

@@ -62,13 +62,17 @@ fn conflict(text: String) -> ApiError {
 impl Store {
     /// The state to save in a backup, without the deduplication cache and staged data.
     pub fn for_archive(&self) -> Self {
-        Self { replies: Default::default(), staged: None, ..self.clone() }
+        Self { replies: Default::default(), extended_replies: Arc::default(), staged: None, ..self.clone() }
     }
 
     /// The state as a release without the history of changes has it.
     pub(crate) fn without_history(&self) -> Self {
         let strip = |it: &Arc<Staged>| Arc::new(Staged { store: it.store.without_history(), ..Staged::clone(it) });
         let mut state = Self { history: Default::default(), staged: self.staged.as_ref().map(strip), ..self.clone() };
+
+        // A server of 0.5.0 has neither.
+        state.kv.reaped_prefixes = None;
+        state.extended_replies = Arc::default();
 
         // A server of 0.4.0 drops these too.
         if let Some(issuer) = &mut state.cluster.issuer {
@@ -122,6 +126,7 @@ impl Store {
         next.floor = commit.at;
         next.leader_time = next.leader_time.max(self.leader_time);
         next.replies = std::mem::take(&mut self.replies);
+        next.extended_replies = std::mem::take(&mut self.extended_replies);
         next.staged = None;
         next.history = self.history.merged(std::mem::take(&mut next.history), next.leader_time);
         next.cluster.identity = self.cluster.identity.take().or(next.cluster.identity);

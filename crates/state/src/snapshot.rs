@@ -85,6 +85,9 @@ mod section {
     pub(super) const KV_HISTORY: u32 = 222;
     pub(super) const LOGINS: u32 = 223;
     pub(super) const LOGIN_SUBJECTS: u32 = 224;
+    pub(super) const REAPED_FLOOR: u32 = 230;
+    pub(super) const REAPED_PREFIXES: u32 = 231;
+    pub(super) const EXTENDED_REPLIES: u32 = 232;
     /// How many sections are always written. Sections from 150 on are omitted when empty, which keeps older states
     /// byte-identical.
     pub(super) const COUNT: u64 = 31;
@@ -180,6 +183,8 @@ impl Store {
         let history = &self.history;
         let [policy_history, kv_history] = [&history.policy, &history.kv].map(|log| Vec::from_iter(log.chunks()));
         let begun = history.has_begun.then_some(true).into_iter();
+        let reaped_floor = self.kv.reaped_prefixes.iter().map(|prefixes| prefixes.floor);
+        let reaped_prefixes = self.kv.reaped_prefixes.clone().unwrap_or_default();
         let optional = [
             self.policies.rows().len(),
             self.roles.rows().len(),
@@ -195,6 +200,9 @@ impl Store {
             kv_history.len(),
             history.logins.len(),
             history.subjects.len(),
+            reaped_floor.len(),
+            reaped_prefixes.marks().len(),
+            self.extended_replies.len(),
         ];
         to.map(section::COUNT + optional.iter().filter(|rows| **rows > 0).count() as u64)?;
         to.u32(section::VERSION)?.u32(VERSION)?;
@@ -249,6 +257,9 @@ impl Store {
         some_rows(to, section::KV_HISTORY, kv_history.into_iter())?;
         some_rows(to, section::LOGINS, history.logins.iter().map(|(id, identity)| (&**id, &**identity)))?;
         some_rows(to, section::LOGIN_SUBJECTS, history.subjects.iter().map(|(id, subject)| (&**id, &**subject)))?;
+        some_rows(to, section::REAPED_FLOOR, reaped_floor)?;
+        some_rows(to, section::REAPED_PREFIXES, reaped_prefixes.marks())?;
+        some_rows(to, section::EXTENDED_REPLIES, self.extended_replies.iter())?;
         Ok(())
     }
 
@@ -331,12 +342,13 @@ impl Store {
             section::WRITTEN_CA_CONFIG => {
                 each(from, |config: &str| self.cluster.written_ca_config = Some(config.into()))?
             }
-            _ => self.read_history(section, from)?,
+            _ => self.read_unhashed(section, from)?,
         }
         Ok(())
     }
 
-    fn read_history(&mut self, section: u32, from: &mut Decoder<'_>) -> Result<(), SnapshotError> {
+    /// Reads a section that [`Self::hash`] leaves out, and skips an unknown one.
+    fn read_unhashed(&mut self, section: u32, from: &mut Decoder<'_>) -> Result<(), SnapshotError> {
         let history = &mut self.history;
         match section {
             section::HISTORY_BEGUN => each(from, |has_begun: bool| history.has_begun = has_begun),
@@ -349,6 +361,15 @@ impl Store {
             }),
             section::LOGIN_SUBJECTS => each(from, |(id, subject): (&str, &str)| {
                 history.subjects.insert(id.into(), subject.into());
+            }),
+            section::REAPED_FLOOR => each(from, |floor: Index| {
+                self.kv.reaped_prefixes.get_or_insert_default().floor = floor;
+            }),
+            section::REAPED_PREFIXES => each(from, |(prefix, index): (&str, Index)| {
+                self.kv.reaped_prefixes.get_or_insert_default().insert(prefix, index);
+            }),
+            section::EXTENDED_REPLIES => each(from, |(request_id, is_applied)| {
+                self.record_extended_reply(request_id, is_applied);
             }),
             _ => Ok(from.skip()?),
         }
@@ -402,6 +423,9 @@ pub fn section_name(section: u32) -> Option<&'static str> {
         section::KV_HISTORY => "KVHistory",
         section::LOGINS => "LoginIdentity",
         section::LOGIN_SUBJECTS => "LoginSubject",
+        section::REAPED_FLOOR => "ReapedFloor",
+        section::REAPED_PREFIXES => "ReapedPrefix",
+        section::EXTENDED_REPLIES => "ExtendedReply",
         section::WRITTEN_CA_CONFIG => "ConnectCAWrittenConfig",
         _ => return None,
     })

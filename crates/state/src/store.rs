@@ -1,5 +1,6 @@
 //! The state store and command dispatch.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use lictor_types::command::{ClusterIdentity, Effect};
 use lictor_types::issuer::Issuer;
 use lictor_types::session::TTL_MIN;
 use lictor_types::token::JoinToken;
-use lictor_types::{ApiError, Command, Envelope, Index, Outcome, Timestamp, Token};
+use lictor_types::{ApiError, Command, Envelope, Index, Outcome, RequestId, Timestamp, Token};
 
 use crate::changes::{Changes, Commit};
 use crate::dedup::Replies;
@@ -59,6 +60,8 @@ pub struct Store {
     pub(crate) peerings: Peerings,
     pub(crate) history: History,
     pub(crate) replies: Replies,
+    /// The latest extended writes, oldest first, and whether each took effect.
+    pub(crate) extended_replies: Arc<VecDeque<(RequestId, bool)>>,
     /// The index of the last restore. No query returns a lower one.
     pub(crate) floor: Index,
     /// A snapshot that is being restored.
@@ -110,6 +113,7 @@ impl Store {
             virtual_addresses: VirtualAddresses::default(),
             peerings: Peerings::default(),
             history: History::default(),
+            extended_replies: Arc::default(),
             replies: Replies::default(),
             floor: Index::default(),
             staged: None,
@@ -130,6 +134,18 @@ impl Store {
     /// equal only if both this and the index match.
     pub fn leader_time(&self) -> Timestamp {
         self.leader_time
+    }
+
+    /// Whether a reaped tombstone counts only for its own prefixes.
+    #[doc(hidden)]
+    pub fn has_reaped_prefixes(&self) -> bool {
+        self.kv.reaped_prefixes.is_some()
+    }
+
+    /// Turns that on. All servers must do so at the same log entry.
+    #[doc(hidden)]
+    pub fn begin_reaped_prefixes(&mut self) {
+        self.kv.begin_reaped_prefixes();
     }
 
     /// Applies one committed command. The same commands produce the same state and outcomes on every server.

@@ -68,6 +68,19 @@ pub struct Origin {
     /// The user for whom the caller claims to write. It counts only from a token with `operator:write`.
     #[n(2)]
     pub user: Option<String>,
+    /// Identifies an extended write across its retries.
+    #[n(3)]
+    #[doc(hidden)]
+    pub request_id: Option<Box<crate::RequestId>>,
+    /// Whether the caller requests a large KV listing in pages once the server has rejected it as too large.
+    #[n(4)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[doc(hidden)]
+    pub reads_pages: bool,
+    /// The node ID of an agent that leaves. Its credential is then the token of its login, or anonymous.
+    #[n(5)]
+    #[doc(hidden)]
+    pub leaving_node_id: Option<Box<str>>,
 }
 
 /// Who made a change.

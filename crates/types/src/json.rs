@@ -39,6 +39,15 @@ where
     Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }
 
+/// Writes an empty map as null, as Consul does for one that a registration has left out.
+#[doc(hidden)]
+pub fn null_if_empty<S: serde::Serializer>(
+    map: &std::collections::BTreeMap<String, String>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    if map.is_empty() { serializer.serialize_none() } else { serializer.collect_map(map) }
+}
+
 /// Deserializes a string, mapping `""` and null to `None`.
 ///
 /// # Errors

@@ -28,11 +28,11 @@ pub struct Node {
     pub datacenter: String,
     /// Addresses by purpose: `lan`, `wan`, `lan_ipv4` and so on.
     #[n(4)]
-    #[serde(default, deserialize_with = "json::null_is_default")]
+    #[serde(default, deserialize_with = "json::null_is_default", serialize_with = "json::null_if_empty")]
     pub tagged_addresses: BTreeMap<String, String>,
     /// User-defined metadata.
     #[n(5)]
-    #[serde(default, deserialize_with = "json::null_is_default")]
+    #[serde(default, deserialize_with = "json::null_is_default", serialize_with = "json::null_if_empty")]
     pub meta: BTreeMap<String, String>,
     /// The index at which the node was first registered.
     #[n(6)]

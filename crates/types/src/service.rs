@@ -251,7 +251,7 @@ pub struct NodeService {
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
     /// User-defined metadata.
     #[n(6)]
-    #[serde(default, deserialize_with = "json::null_is_default")]
+    #[serde(default, deserialize_with = "json::null_is_default", serialize_with = "json::null_if_empty")]
     pub meta: Shared<BTreeMap<String, String>>,
     /// The port the instance listens on.
     #[n(7)]
@@ -406,7 +406,9 @@ struct ServiceNodeJson<'a> {
     node: &'a str,
     address: &'a str,
     datacenter: &'a str,
+    #[serde(serialize_with = "json::null_if_empty")]
     tagged_addresses: &'a BTreeMap<String, String>,
+    #[serde(serialize_with = "json::null_if_empty")]
     node_meta: &'a BTreeMap<String, String>,
     service_kind: &'a str,
     #[serde(rename = "ServiceID")]

@@ -23,6 +23,7 @@ use crate::datacenter::wan_relay::WanRelay;
 use crate::datacenter::writer::RaftWriter;
 use crate::features::Features;
 use crate::history::History;
+use crate::kv_listings::KvListings;
 use crate::leader::autopilot::HealthTable;
 use crate::leader::ca::issuer::Issuers;
 use crate::leader::coordinates::CoordinateBatch;
@@ -36,6 +37,7 @@ use crate::peering::Peerings;
 use crate::permissions::Permissions;
 use crate::raft::DataDirectory;
 use crate::raft_operations::RaftOperations;
+use crate::registrations::Registrations;
 use crate::replication::Replication;
 use crate::shared::Shared;
 use crate::signer::Signer;
@@ -74,7 +76,9 @@ pub(super) fn assemble(shared: Shared, inputs: Inputs<'_>) -> ServerDatacenter {
     let acls = Arc::new(Acls::new(&shared, &cluster, &permissions, &writer, &audit_log));
     let oidc = Oidc::new(&shared, &cluster, &features, &audit_log, &acls);
     let issuers = Issuers::new(&shared, &cluster, &permissions, &writer, &features);
-    let peerings = Arc::new(Peerings::new(&shared, &cluster, &permissions, &writer, &features));
+    let peerings = Arc::new(Peerings::new(&shared, &permissions, &writer, &features));
+    let registrations = Registrations::new(&shared, &cluster, &permissions);
+    let kv_listings = Arc::new(KvListings::new(&shared));
 
     let wan_relay = WanRelay::new(!shared.options.is_wan_relay_disabled, &shared.server_metrics.metrics);
     let events = Ring::new(shared.rng.uuid());
@@ -108,6 +112,8 @@ pub(super) fn assemble(shared: Shared, inputs: Inputs<'_>) -> ServerDatacenter {
         oidc,
         issuers,
         peerings,
+        registrations,
+        kv_listings,
         admission,
         authorizer,
         wan_relay,

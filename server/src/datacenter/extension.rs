@@ -3,31 +3,39 @@
 use lictor_peering::SetIntentions;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, ExtendedResponse, OidcCommand};
 use lictor_rpc::limits::offload;
-use lictor_types::{ApiError, Credential, Requirement, Resource};
+use lictor_rpc::origin;
+use lictor_types::{ApiError, Credential, Index, Requirement, Resource};
 use tokio::time::Instant;
 
 use super::ServerDatacenter;
-use crate::cluster::refuse_read;
+use crate::admission::ordinary_permits;
 use crate::history::acting_for;
 use crate::leader::ca::written_config;
 
 impl ServerDatacenter {
-    /// Retries within the hold time, so `command` must be idempotent.
+    /// Retries within the hold time. The commands of peering are idempotent, and other writes have a request ID.
     pub(crate) async fn execute_with_retries(
         &self,
         credential: &Credential,
         command: ExtendedCommand,
     ) -> ExtendedResponse {
-        let deadline = Instant::now() + self.settings.hold;
-        // The leader logs these, because only it knows the user.
-        let is_login = matches!(command, ExtendedCommand::Oidc(OidcCommand::Callback { .. }));
-        loop {
-            match self.execute_at_leader(credential, command.clone(), deadline).await {
-                Err(error) if error.may_retry() => self.cluster.back_off(deadline, error).await?,
-                done if is_login => return done,
-                done => return done.inspect_err(|error| self.audit_log.log_denial(credential, "operation", error)),
-            }
+        let is_write = command.is_write();
+        if is_write {
+            self.admission.extended_write(self.consensus.is_leader())?;
         }
+
+        let attempts = self.retry_write(|deadline| self.execute_at_leader(credential, command.clone(), deadline));
+        let response = origin::with_request_id(is_write, || self.writer.new_request_id(), attempts).await;
+
+        match &response {
+            // The leader logs these, because only it knows the user.
+            Err(_) if matches!(command, ExtendedCommand::Oidc(OidcCommand::Callback { .. })) => {}
+            Err(error) => self.audit_log.log_denial(credential, "operation", error),
+            // The outcome has no index for which the caller's stale reads could wait. The write stands even if this fails.
+            Ok(_) if is_write => drop(self.cluster.catch_up(Index(u64::MAX)).await),
+            Ok(_) => {}
+        }
+        response
     }
 
     pub(crate) async fn execute_at_leader(
@@ -53,9 +61,21 @@ impl ServerDatacenter {
         match command {
             ExtendedCommand::OwnFeatures => return Ok(ExtendedOutcome::Features(self.features.own())),
             ExtendedCommand::OwnPeeringPort => return Ok(ExtendedOutcome::Port(self.peerings.port())),
+            ExtendedCommand::ChangeRegistration(change) => {
+                return Box::pin(self.registrations.apply(credential, change)).await;
+            }
             _ => {}
         }
+
         self.cluster.require_quorum()?;
+        if command.is_write() {
+            self.begin_write(ordinary_permits).await?;
+            // The checks of a retry could fail on what its first attempt has changed.
+            if let Some(outcome) = self.first_outcome(&command) {
+                return Ok(outcome);
+            }
+        }
+
         match command {
             ExtendedCommand::ReportPods(not_ready) => {
                 self.permissions.require(credential, &[Requirement::write(Resource::Operator, "")])?;
@@ -103,9 +123,19 @@ impl ServerDatacenter {
         }
     }
 
+    /// The outcome of an earlier attempt of the current write.
+    fn first_outcome(&self, command: &ExtendedCommand) -> Option<ExtendedOutcome> {
+        let request_id = origin::current().request_id?;
+        let is_applied = self.published.look(|store| store.extended_reply(&request_id))?;
+
+        Some(match command {
+            ExtendedCommand::SetIntentions(_) => ExtendedOutcome::Applied(is_applied),
+            _ => ExtendedOutcome::Done,
+        })
+    }
+
     /// Writes an entry of intentions that has sources of peers.
     async fn set_peered_intentions(&self, credential: &Credential, set: Box<SetIntentions>) -> ExtendedResponse {
-        self.consensus.lease_read().await.map_err(refuse_read)?;
         if self.settings.primary.is_some() {
             return self.execute_at_primary(credential, ExtendedCommand::SetIntentions(set)).await;
         }
@@ -116,6 +146,52 @@ impl ServerDatacenter {
             offload::run(true, || self.authorizer.authorize_intentions(&rules, &self.published.load(), set)).await??;
         self.features.admit_peering().await?;
         self.features.admit_intentions(&entry).await?;
-        self.writer.propose_extended(authorized).await.map(ExtendedOutcome::Applied)
+        self.writer.propose_extended(self.features.request_id().await, authorized).await.map(ExtendedOutcome::Applied)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_config::{LimitMode, RequestLimits};
+    use serde_json::json;
+
+    use super::*;
+
+    async fn create(datacenter: &ServerDatacenter, request: u8) -> ExtendedResponse {
+        let source = json!({"Name": "web", "Peer": "east", "Action": "allow"});
+        let mut entry = json!({"Kind": "service-intentions", "Name": "db", "Sources": [source]});
+        let intentions = lictor_config::config_entry::peered_intentions(&mut entry).unwrap().unwrap();
+        let command = ExtendedCommand::SetIntentions(Box::new(SetIntentions { intentions, cas: Some(Index(0)) }));
+
+        origin::with_request_id(
+            true,
+            || [request; 16],
+            datacenter.execute_with_retries(&Credential::anonymous(), command),
+        )
+        .await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_and_later_retries_get_the_first_outcome() {
+        let server = crate::testing::server().await;
+        let datacenter = &server.datacenter;
+
+        let (first, concurrent) = tokio::join!(create(datacenter, 1), create(datacenter, 1));
+        let outcomes = [first, concurrent, create(datacenter, 2).await, create(datacenter, 1).await];
+
+        assert_eq!(outcomes, [true, true, false, true].map(|is_applied| Ok(ExtendedOutcome::Applied(is_applied))));
+        let restored = lictor_state::Store::restore(&server.state().snapshot()).unwrap();
+        assert_eq!(restored.extended_reply(&[1; 16]), Some(true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_rate_limits_extended_writes() {
+        let server = crate::testing::server().await;
+        let limits = RequestLimits { mode: LimitMode::Enforcing, read_rate: None, write_rate: Some(0.1) };
+        server.datacenter.limit_requests(&limits);
+
+        create(&server.datacenter, 1).await.unwrap();
+
+        assert_eq!(create(&server.datacenter, 2).await.unwrap_err().status(), 503);
     }
 }

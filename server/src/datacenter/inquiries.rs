@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lictor_peering::PeeringStatus;
 use lictor_rpc::extension::{
-    self, ExtendedAnswer, ExtendedCommand, ExtendedOutcome, ExtendedQuery, ExtendedRead, InquiryResponse,
+    self, ExtendedAnswer, ExtendedCommand, ExtendedOutcome, ExtendedQuery, ExtendedRead, InquiryResponse, KvCursor,
 };
 use lictor_rpc::limits::{fair_queue, offload};
 use lictor_state::watches::Watch;
@@ -24,6 +24,11 @@ impl ServerDatacenter {
         query: ExtendedQuery,
         options: QueryOptions,
     ) -> InquiryResponse {
+        // A listing that has begun is not limited, and needs no leader.
+        if let ExtendedQuery::KvPage(query, cursor @ Some(_), _) = query {
+            return self.read_page(credential, *query, cursor).await;
+        }
+
         self.admission.read()?;
         // The relay does not know these queries, and this server's state may lack a token's revocation.
         if self.wan_relay.is_active() {
@@ -33,6 +38,7 @@ impl ServerDatacenter {
                 ExtendedQuery::Changes(_) => store.has_history(),
                 // The settings are right without it.
                 ExtendedQuery::WrittenCaConfig => false,
+                ExtendedQuery::KvPage(..) => false,
                 _ => store.has_peered(),
             });
             return Err(if is_used { ApiError::no_leader() } else { extension::unsupported() });
@@ -40,7 +46,13 @@ impl ServerDatacenter {
         Box::pin(self.cluster.barrier(options.consistency)).await?;
         self.cluster.wait_for_setup().await;
         fair_queue::take().await?;
-        let read = self.await_result(credential, &query, options).await;
+        let read = match query {
+            ExtendedQuery::KvPage(query, _, at_least) => {
+                self.cluster.catch_up(at_least).await?;
+                self.read_page(credential, *query, None).await
+            }
+            query => self.await_result(credential, &query, options).await,
+        };
         let mut read = read.inspect_err(|error| self.audit_log.log_denial(credential, "read", error))?;
         if let ExtendedAnswer::Peerings(statuses) = &mut read.answer {
             fair_queue::give_back();
@@ -49,6 +61,11 @@ impl ServerDatacenter {
         read.last_contact_millis = self.consensus.last_contact().as_millis() as u64;
         read.known_leader = self.cluster.is_led();
         Ok(read)
+    }
+
+    async fn read_page(&self, credential: &Credential, query: Query, cursor: Option<KvCursor>) -> InquiryResponse {
+        let query = self.authorizer.authorize_query(&self.permissions.rules(credential)?, query)?;
+        self.kv_listings.page(query, cursor).await
     }
 
     async fn await_result(

@@ -5,11 +5,15 @@ use std::time::Duration;
 
 use lictor_rpc::limits::{fair_queue, offload};
 use lictor_runtime::Bug;
+use lictor_state::access::Authorized;
+use lictor_state::{Answered, Store};
+use lictor_types::error::ErrorKind;
 use lictor_types::{Answer, ApiError, Block, Consistency, Credential, Index, Query, QueryOptions, Read};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::ServerDatacenter;
 use super::unchanged::Baseline;
+use crate::kv_listings::{UNPAGED_BYTES_MAX, is_listing};
 
 /// The minimum duration of a blocking query. It coalesces updates for clients that watch rapidly changing data.
 pub(super) const WATCH_DELAY: Duration = Duration::from_millis(10);
@@ -82,7 +86,12 @@ impl ServerDatacenter {
         let mut baseline = Baseline::default();
         loop {
             // Authorize again on every wakeup: the token may have lost permissions.
-            let read = self.answer_offloaded(credential, query.clone()).await?;
+            let read = if is_listing(query) {
+                // Its index decides, so no entry is copied until the response is due.
+                self.answer_with(credential, query.clone(), |store, query| Ok(store.answer_page(query, "", 0).0))?
+            } else {
+                self.answer_offloaded(credential, query.clone()).await?
+            };
             let restored_at = || self.published.load().restored_at();
             let has_changed =
                 !baseline.is_unchanged(query, &read, block.after, restored_at) && read.index > block.after;
@@ -94,7 +103,7 @@ impl ServerDatacenter {
             let now = Instant::now();
             let is_due = has_changed || is_of_another_life || now >= deadline;
             if is_due && now >= rested {
-                return Ok(read);
+                return if is_listing(query) { self.answer(credential, query.clone()) } else { Ok(read) };
             }
             let is_small = matches!(
                 (query, &read.answer),
@@ -129,12 +138,31 @@ impl ServerDatacenter {
     }
 
     pub(crate) fn answer(&self, credential: &Credential, query: Query) -> Result<Read, ApiError> {
+        self.answer_with(credential, query, |store, query| {
+            if !is_listing(query.get()) || !lictor_rpc::origin::current().reads_pages {
+                return Ok(self.published.answer(store, query));
+            }
+
+            match store.answer_page(query, "", UNPAGED_BYTES_MAX) {
+                (complete, None) => Ok(complete),
+                (_, Some(_)) => Err(ApiError::new(ErrorKind::TooLarge, "the listing must be read in pages")),
+            }
+        })
+    }
+
+    /// Authorizes `query`, and passes it to `run` with the current state.
+    fn answer_with(
+        &self,
+        credential: &Credential,
+        query: Query,
+        run: impl FnOnce(&Store, &Authorized<Query>) -> Result<Answered, ApiError>,
+    ) -> Result<Read, ApiError> {
         self.server_metrics.queries.increment();
         let store = self.published.load();
         let rules = self.permissions.rules(credential)?;
         let rules = self.authorizer.rules_of_question(&store, rules, &query, self.now())?;
         let query = self.authorizer.authorize_query(&rules, query)?;
-        let mut result = self.published.answer(&store, &query);
+        let mut result = run(&store, &query)?;
         self.unseal(&mut result.answer)?;
         let mut index = result.index;
         if Bug::IndexGoesBack.is_injected() && index.0.is_multiple_of(7) {

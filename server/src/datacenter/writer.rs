@@ -68,10 +68,8 @@ impl RaftWriter {
         let begin = Instant::now();
         let latency_sample = self.server_metrics.sample_of(command.get());
 
-        let clock_offset = self.now().0 as i64 - leader_time.0 as i64;
-        let ahead = (clock_offset != 0).then_some(clock_offset);
         let author = self.history.author_of(&command);
-        let envelope = Envelope { request_id, leader_time, command: command.into_inner(), ahead };
+        let envelope = self.envelope(request_id, command.into_inner(), leader_time);
         let encoded = match author {
             Some(author) => author.stamp(&envelope),
             None => encoding::encode(&envelope),
@@ -85,12 +83,17 @@ impl RaftWriter {
     }
 
     /// Applies a change that every server supports, and returns whether it took effect.
-    pub(crate) async fn propose_extended(&self, change: Authorized<ExtendedChange>) -> Result<bool, ApiError> {
+    pub(crate) async fn propose_extended(
+        &self,
+        request_id: Option<RequestId>,
+        change: Authorized<ExtendedChange>,
+    ) -> Result<bool, ApiError> {
         let begin = Instant::now();
 
         let leader_time = self.leader_time();
         let author = self.history.author_of(&change);
-        let envelope = ExtendedEnvelope::new(change.into_inner(), leader_time, self.now());
+        let mut envelope = ExtendedEnvelope::new(change.into_inner(), leader_time, self.now());
+        envelope.request_id = request_id;
         let encoded = match author {
             Some(author) => author.stamp(&envelope),
             None => encoding::encode(&envelope),
@@ -103,6 +106,20 @@ impl RaftWriter {
             Effect::Refused(error) => Err(error),
             effect => Ok(effect == Effect::Applied),
         }
+    }
+
+    /// Applies a comparison of the servers' states, at which they all begin to use `feature`. Released servers skip
+    /// its name, so they can still replay the log.
+    pub(crate) async fn compare_and_begin(&self, feature: &str) -> Result<Outcome, ApiError> {
+        let envelope = self.envelope(self.new_request_id(), Command::StateCompare, self.leader_time());
+        let outcome = self.consensus.propose(encoding::encode_with(&envelope, Some(&feature))).await;
+
+        decode_outcome(&outcome.map_err(refuse_proposal)?)
+    }
+
+    fn envelope(&self, request_id: RequestId, command: Command, leader_time: Timestamp) -> Envelope {
+        let clock_offset = self.now().0 as i64 - leader_time.0 as i64;
+        Envelope { request_id, leader_time, command, ahead: (clock_offset != 0).then_some(clock_offset) }
     }
 
     /// Applies a leader task's command. Fails if this server is not the leader.

@@ -32,18 +32,29 @@ impl ServerDatacenter {
     ) -> Result<Outcome, ApiError> {
         self.admission.write(&command, self.consensus.is_leader())?;
 
+        let command = &command;
+        self.retry_write(|deadline| async move {
+            if self.consensus.is_leader() {
+                self.write_here(credential, request_id, command.clone()).await
+            } else {
+                self.write_at_leader(credential, request_id, command, deadline).await
+            }
+        })
+        .await
+    }
+
+    /// Repeats `attempt` within the hold time, whose end it is passed.
+    pub(super) async fn retry_write<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        attempt: impl Fn(Instant) -> F,
+    ) -> Result<T, ApiError> {
         let deadline = Instant::now() + self.settings.hold;
         // The last error that left the outcome unknown. A later rejection does not prove that the write was not
         // applied.
         let mut uncertain = None;
 
         loop {
-            let attempt = if self.consensus.is_leader() {
-                self.write_here(credential, request_id, command.clone()).await
-            } else {
-                self.write_at_leader(credential, request_id, &command, deadline).await
-            };
-            let error = match attempt {
+            let error = match attempt(deadline).await {
                 Err(error) if error.may_retry() => error,
                 done => return done,
             };
@@ -120,11 +131,7 @@ impl ServerDatacenter {
         command: Command,
     ) -> Result<Outcome, ApiError> {
         self.options.admit_command(&command)?;
-        self.require_room_for(&command)?;
-
-        // A token that was just created must be applied locally before it is resolved.
-        self.consensus.lease_read().await.map_err(refuse_read)?;
-        self.cluster.wait_for_setup().await;
+        self.begin_write(|capacity| permits_for(&command, capacity)).await?;
 
         if let Some(part) = self.replicated_part(&command) {
             // Boxed, because this rare path would otherwise enlarge every write's future.
@@ -168,14 +175,18 @@ impl ServerDatacenter {
         Ok(outcome)
     }
 
-    /// Sheds a write before any work is spent on it, if the proposal queue has no slot for its priority.
-    fn require_room_for(&self, command: &Command) -> Result<(), ApiError> {
+    /// The leader's first steps for every write. `permits` says how much of the proposal queue may be in use.
+    pub(super) async fn begin_write(&self, permits: impl FnOnce(usize) -> usize) -> Result<(), ApiError> {
+        // Shed it before any work is spent on it.
         let (queued, capacity) = self.consensus.queue();
-        let limit = permits_for(command, capacity);
+        let limit = permits(capacity);
         if queued >= limit {
             return Err(refuse_proposal(ProposeError::Overloaded { limit }));
         }
 
+        // A token that was just created must be applied locally before it is resolved.
+        self.consensus.lease_read().await.map_err(refuse_read)?;
+        self.cluster.wait_for_setup().await;
         Ok(())
     }
 }

@@ -78,6 +78,12 @@ impl Fsm {
             let restored_at = store.restored_at();
 
             for (position, entry) in entries.iter_mut().enumerate() {
+                if matches!(entry, Entry::Released(Envelope { command: Command::StateCompare, .. }))
+                    && encoding::decode_extra(encoded[position]) == Some(crate::features::REAPED_PREFIXES)
+                {
+                    store.begin_reaped_prefixes();
+                }
+
                 // The author, for the history of changes.
                 let stamp = encoding::decode_extra(encoded[position]);
                 let applied = match entry {

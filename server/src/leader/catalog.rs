@@ -47,6 +47,12 @@ pub(crate) fn serf_health(store: &Store, name: &NodeName) -> Option<CheckStatus>
     checks.into_iter().find(|it| it.check_id.as_ref().is_some_and(|id| id.as_str() == SERF_HEALTH)).map(|it| it.status)
 }
 
+/// Whether any check of a node is not critical.
+pub(crate) fn has_healthy_check(store: &Store, name: &NodeName) -> bool {
+    let Answer::Checks(checks) = run_query(store, Query::HealthNode(name.clone())) else { return false };
+    checks.iter().any(|check| check.status != CheckStatus::Critical)
+}
+
 /// What the catalog says about a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Listing {

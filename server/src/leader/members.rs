@@ -13,6 +13,7 @@
 
 mod claims;
 mod reconcile;
+mod returns;
 mod roster;
 mod silence;
 mod streams;
@@ -236,6 +237,14 @@ impl MemberTable {
 
     pub(crate) fn is_pod(&self, node: &NodeName) -> bool {
         self.members.lock().get(node).is_some_and(|tracked| tracked.is_pod)
+    }
+
+    /// Whether `node` sends keepalives, as opposed to only gossiping.
+    fn is_connected(&self, node: &NodeName) -> bool {
+        self.members
+            .lock()
+            .get(node)
+            .is_some_and(|tracked| tracked.by_itself && tracked.at.elapsed() < SESSION_OVER_AFTER)
     }
 
     /// Records a graceful leave.

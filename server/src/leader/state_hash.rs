@@ -10,11 +10,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lictor_state::access::LeaderTask;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response, StateHash};
-use lictor_types::{ApiError, Command, Credential, Index};
+use lictor_types::{ApiError, Command, Credential, Index, Outcome};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::datacenter::ServerDatacenter;
+use crate::features::REAPED_PREFIXES;
 use crate::raft::{Member, ServerId};
 use crate::state_hash::RESPONSE_TIMEOUT;
 
@@ -109,9 +110,21 @@ pub(crate) async fn compare(datacenter: &ServerDatacenter) {
     }
 }
 
+/// Comparisons are frequent enough to begin [`REAPED_PREFIXES`] before a tombstone expires. Each repeats that, for a
+/// server that was rolled back in between.
+async fn propose_comparison(datacenter: &ServerDatacenter) -> Result<Outcome, ApiError> {
+    let has_begun = datacenter.published.look(|store| store.has_reaped_prefixes());
+
+    if has_begun || datacenter.features.common().await.contains(REAPED_PREFIXES) {
+        datacenter.writer.compare_and_begin(REAPED_PREFIXES).await
+    } else {
+        datacenter.writer.write_as(LeaderTask::Compare, Command::StateCompare).await
+    }
+}
+
 /// Runs one comparison and returns its index.
 async fn compare_once(datacenter: &ServerDatacenter) -> Result<Index, ApiError> {
-    let index = datacenter.writer.write_as(LeaderTask::Compare, Command::StateCompare).await?.index;
+    let index = propose_comparison(datacenter).await?.index;
     let Some(own) = datacenter.hasher.of(index, RESPONSE_TIMEOUT).await else { return Ok(index) };
     let members = datacenter.consensus.membership();
     let members: Vec<Member> = members.voters.into_iter().chain(members.learners).collect();

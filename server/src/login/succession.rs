@@ -1,4 +1,4 @@
-//! Keeps the leave of a pod's earlier sidecar from removing the node, and so the locks, of its successor.
+//! Keeps the leave of an earlier sidecar or agent from removing the node, and so the locks, of its successor.
 //!
 //! A StatefulSet's new pod has the old one's name, and a restarted container also has its node ID. Only the token
 //! differs, because each login deletes the node's previous one.
@@ -6,11 +6,12 @@
 use lictor_types::{ApiError, Credential, NodeName};
 
 use crate::datacenter::ServerDatacenter;
+use crate::leader::catalog;
 
 /// Checks the leave of a member. Leader only.
 ///
 /// # Errors
-/// It is a pod, and another sidecar has logged in as `node` since the one with `credential` did.
+/// Another process has logged in as `node` since the one with `credential` did, or has registered it with another ID.
 pub(crate) async fn check_leave(
     datacenter: &ServerDatacenter,
     credential: &Credential,
@@ -18,7 +19,14 @@ pub(crate) async fn check_leave(
 ) -> Result<(), ApiError> {
     datacenter.members.learn_one(&datacenter.published.load(), node);
 
-    // Other agents may be configured with any token.
+    if let Some(id) = lictor_rpc::origin::current().leaving_node_id
+        && !datacenter.members.is_pod(node)
+    {
+        datacenter.cluster.fresh().await?;
+        return check_machine(datacenter, credential, node, &id);
+    }
+
+    // A released agent on a machine leaves with any token that it is configured with.
     if credential.is_anonymous() || !datacenter.members.is_pod(node) {
         return Ok(());
     }
@@ -26,6 +34,20 @@ pub(crate) async fn check_leave(
     // A new leader may not have applied the successor's login yet.
     datacenter.cluster.fresh().await?;
     reject_replaced_login(datacenter, credential, node)
+}
+
+fn check_machine(datacenter: &ServerDatacenter, login: &Credential, node: &NodeName, id: &str) -> Result<(), ApiError> {
+    let store = datacenter.published.load();
+
+    if catalog::member(&store, node).is_some_and(|listed| !listed.id.is_empty() && !listed.id.eq_ignore_ascii_case(id))
+    {
+        return Err(ApiError::failed(format!("an agent with another node ID is {node} now, so that node stays")));
+    }
+    // A login with another ID gets the node only once this one has left it.
+    if store.login_node_id(node).is_some_and(|last| last.eq_ignore_ascii_case(id)) {
+        reject_replaced_login(datacenter, login, node)?;
+    }
+    Ok(())
 }
 
 /// The same check of a pod's leave, on this server's state.
@@ -111,6 +133,24 @@ mod tests {
 
         datacenter.execute_here(&last, goodbye).await.unwrap();
         assert!(has_left(datacenter));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leave_of_a_machine_spares_its_successor() {
+        let server = testing::server().await;
+        let datacenter = &server.datacenter;
+        let earlier = start(datacenter, member(NODE, ID, "node")).await;
+        let last = start(datacenter, member(NODE, ID, "node")).await;
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+
+        for (login, id, is_accepted) in
+            [(earlier, ID, false), (Credential::anonymous(), "other", false), (last, ID, true)]
+        {
+            let leave = datacenter.operate_here(&login, Operation::Leave(node()));
+            let result = lictor_rpc::origin::edited(|origin| origin.leaving_node_id = Some(id.into()), leave).await;
+
+            assert_eq!([result.is_ok(), has_left(datacenter)], [is_accepted; 2], "{id}: {result:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -19,8 +19,6 @@ pub(super) const SEAL_CONTEXT: &[u8] = b"peering-stream-secret";
 impl Peerings {
     pub(crate) async fn execute(&self, credential: &Credential, command: PeeringCommand) -> ExtendedResponse {
         let PeeringCommand { name, meta, verb } = command;
-        self.consensus.lease_read().await.map_err(refuse_read)?;
-        self.cluster.wait_for_setup().await;
         self.require_access(&self.permissions.rules(credential)?, Access::Write)?;
         validate_meta("", &meta).map_err(ApiError::bad_request)?;
         match verb {

@@ -33,6 +33,6 @@ impl Peerings {
 
     pub(crate) async fn replicate_peered_intentions(&self, intentions: PeeredIntentions) -> Result<(), ApiError> {
         let change = ExtendedChange::Intentions(Box::new(SetIntentions { intentions, cas: None }));
-        self.writer.propose_extended(Authorized::system(LeaderTask::Replicate, change)).await.map(drop)
+        self.writer.propose_extended(None, Authorized::system(LeaderTask::Replicate, change)).await.map(drop)
     }
 }

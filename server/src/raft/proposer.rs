@@ -17,6 +17,8 @@ use super::{Leader, ProposeError, batch};
 
 /// The maximum number of entries in flight. Proposals that arrive meanwhile queue up and form larger batches.
 const ENTRIES_IN_FLIGHT: usize = 3;
+/// The size up to which proposals share an entry. A larger one is alone in its own.
+const BATCH_BYTES: usize = 1 << 20;
 /// How long an entry stays the only one in flight. Servers on one LAN with fast disks commit it within this time.
 const BESIDE_AFTER: Duration = Duration::from_millis(2);
 
@@ -43,7 +45,7 @@ pub(super) async fn run(
         in_flight: ENTRIES_IN_FLIGHT,
         beside_after: BESIDE_AFTER,
         pieces: usize::MAX,
-        bytes: entry_bytes,
+        bytes: entry_bytes.min(BATCH_BYTES),
     };
     let size = |proposal: &Proposal| batch::OVERHEAD + proposal.envelope.len();
 

@@ -46,7 +46,8 @@ impl Default for Settings {
             kept_short: RaftLog::default(),
             log: LogOptions::default(),
             proposal_queue: 8_192,
-            entry_bytes: 1 << 20,
+            // The largest KV value or transaction has 8 MiB.
+            entry_bytes: 9 << 20,
             deadline: Duration::from_secs(5),
             drive: Drive::default(),
         }

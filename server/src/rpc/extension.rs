@@ -15,7 +15,12 @@ pub(super) async fn execute(
 ) -> ExtendedResponse {
     datacenter.server_metrics.requests.increment();
     match (peer, command) {
-        (PeerIdentity::Server, command) => datacenter.execute_here(&credential, command).await,
+        (PeerIdentity::Server, command) => {
+            if command.is_write() {
+                datacenter.admission.extended_write(true)?;
+            }
+            datacenter.execute_here(&credential, command).await
+        }
         (PeerIdentity::Client { .. }, ExtendedCommand::Remote(name, encoded)) => {
             let command = encoding::decode(&encoded).map_err(|_| extension::unsupported())?;
             datacenter.remote_datacenters.way_to(&name)?.execute(&credential, command).await

@@ -21,7 +21,7 @@ use lictor_types::address_table::POD_UID_META;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
 use lictor_types::{ApiError, CheckStatus, Credential, Index, NodeName, encoding};
 use tokio::sync::{oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{RpcHandler, leaves};
 use crate::datacenter::heard::Change;
@@ -31,8 +31,6 @@ use crate::leader::catalog;
 const OPEN_LIMIT: Duration = Duration::from_secs(10);
 /// The heartbeats that have queued up get one response, up to this many.
 const QUEUED_MAX: usize = 64;
-/// A sidecar hangs up after this long without a byte, so its close proves nothing about it after a stall of the server.
-const HANGS_UP_AFTER: Duration = Duration::from_secs(30);
 
 struct HeartbeatStream {
     handler: RpcHandler,
@@ -52,6 +50,8 @@ struct HeartbeatStream {
     has_begun_leave: bool,
     events: watch::Receiver<u64>,
     responses: u64,
+    /// The time of the last response to a heartbeat that had not waited through a stall.
+    served_at: Option<Instant>,
     is_accepted: bool,
     /// The indexes of the node and of the last restore at which `is_passing` was read.
     read_at: Option<(Index, Index)>,
@@ -80,6 +80,7 @@ pub(super) fn serve(handler: RpcHandler, node: NodeName, mut heartbeats: Heartbe
             leave_credential: None,
             has_begun_leave: false,
             responses: 0,
+            served_at: None,
             is_accepted: false,
             read_at: None,
             is_passing: false,
@@ -172,6 +173,9 @@ impl HeartbeatStream {
         notice.default_intention_allow = self.handler.default_intention_allow().filter(|_| self.responses == 0);
         notice.takes_leave = self.is_pod && self.responses == 0;
         self.responses += 1;
+        if !datacenter.load.is_behind() {
+            self.served_at = Some(Instant::now());
+        }
         notice.node = self.changed_node();
         if self.is_accepted {
             datacenter.heard.record(&self.node, &self.keepalive);
@@ -256,7 +260,7 @@ impl Drop for HeartbeatStream {
         self.begin_leave();
 
         let datacenter = &self.handler.datacenter;
-        let has_listened = !datacenter.sidecars.is_stopping() && !datacenter.load.has_stalled_within(HANGS_UP_AFTER);
+        let has_listened = !datacenter.sidecars.is_stopping() && !datacenter.load.explains_close(self.served_at);
         let change = match self.goodbye {
             None if has_listened && self.says_goodbye => Change::Stopped,
             // A sidecar of 0.4.0 that only tries this server closes the stream after the first response.

@@ -7,7 +7,8 @@
 //!
 //! Invariants
 //! - A change is planned against the result of all earlier changes; those in its own batch touch other entries.
-//! - An applied change is on disk. A change that could not be written is not applied.
+//! - An applied change is on disk. A change that could not be written is not applied, except a removal: no dead
+//!   instance stays in the catalog because of the disk.
 //! - A change runs to completion even if its caller goes away.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -74,6 +75,10 @@ impl Plan {
         Self::new(records, |local| applies.into_iter().try_for_each(|apply| apply(local)))
     }
 
+    fn only_removes(&self) -> bool {
+        !self.records.iter().any(Record::is_retained)
+    }
+
     /// Rejects a change that would be lost at the next restart.
     fn checked(self) -> Result<Self, ApiError> {
         self.records.iter().try_for_each(Record::check_readable).map_err(|error| {
@@ -136,19 +141,39 @@ impl Local {
         for change in batch {
             match (change.plan)(self).and_then(Plan::checked) {
                 Ok(plan) => {
+                    let removals = plan.only_removes().then(|| plan.records.clone());
                     records.extend(plan.records);
-                    planned.push((plan.apply, change.done));
+                    planned.push((plan.apply, removals, change.done));
                 }
                 // The caller may be gone.
                 Err(error) => drop(change.done.send(Err(error))),
             }
         }
         let written = self.write_down(records).await;
-        for (apply, done) in planned {
-            let result = written.clone().and_then(|()| apply(self));
+        for (apply, removals, done) in planned {
+            let result = match (&written, removals) {
+                (Ok(()), _) => apply(self),
+                (Err(_), Some(removals)) => {
+                    let erased = self.erase(removals).await;
+                    apply(self).and(erased)
+                }
+                (Err(error), None) => Err(error.clone()),
+            };
             // The caller may be gone.
             let _ = done.send(result);
         }
+    }
+
+    /// Persists `removals` that could not be appended.
+    async fn erase(&self, removals: Vec<Record>) -> Result<(), ApiError> {
+        let Some(store) = self.store.clone() else { return Ok(()) };
+        let erased = tokio::task::spawn_blocking(move || store.erase(&removals)).await;
+
+        erased.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
+            ApiError::failed(format!(
+                "the removal has taken effect, but a restart can undo it, because the data directory cannot be written: {error}"
+            ))
+        })
     }
 
     /// Appends to the journal on the blocking pool, so that fsync does not stall other tasks.

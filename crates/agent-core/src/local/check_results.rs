@@ -59,9 +59,7 @@ impl Local {
     /// Persists a new status: with the definition for an API check, or alone for a TTL check from a file. Other checks
     /// from files simply run again after a restart.
     async fn keep_status(&self, id: &CheckId, status: CheckStatus, output: &str) {
-        if self.store.is_none() {
-            return;
-        }
+        let Some(store) = &self.store else { return };
         let (check, output) = (id.clone(), output.to_owned());
         let plan = move |local: &Arc<Self>| {
             // The check may have been removed while this change was queued.
@@ -77,6 +75,7 @@ impl Local {
         };
         if let Err(error) = self.change([Concern::Check(id.to_string())], plan).await {
             tracing::warn!(check = %id, %error, "failed to persist check status");
+            store.distrust_statuses();
         }
     }
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use lictor_config::{CheckDefinition, ServiceDefinition};
 use lictor_types::{ApiError, CheckId, ServiceId};
 
+use super::Local;
 use super::batch::{Concern, Plan};
 use super::journal::{PersistedStatus, Record};
-use super::{CHECKS_MAX, Local, SERVICES_MAX};
 
 /// Definitions from configuration files, by id.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -24,7 +24,7 @@ impl Files {
     /// Indexes the definitions, including the services' embedded checks.
     ///
     /// # Errors
-    /// 400: a name or id is invalid. 429: there are too many definitions.
+    /// 400: a name or id is invalid.
     pub(super) fn of(services: &[ServiceDefinition], checks: &[CheckDefinition]) -> Result<Self, ApiError> {
         let bad = |error: lictor_types::name::NameError| ApiError::bad_request(error.to_string());
         let mut files = Self::default();
@@ -37,10 +37,6 @@ impl Files {
         let of_services = services.iter().flat_map(ServiceDefinition::all_checks);
         for check in of_services.chain(checks.iter().cloned()) {
             files.checks.insert(CheckId::try_from(check.id_text().to_owned()).map_err(bad)?, check);
-        }
-        if files.services.len() > SERVICES_MAX || files.checks.len() > CHECKS_MAX {
-            let text = format!("an agent is limited to {SERVICES_MAX} services and {CHECKS_MAX} checks");
-            return Err(ApiError::new(lictor_types::error::ErrorKind::TooMany, text));
         }
         Ok(files)
     }
@@ -67,7 +63,8 @@ impl Local {
     fn plan_files(&self, new: Files) -> Result<Plan, ApiError> {
         let old = self.files.lock().clone();
         for check in new.checks.values().filter(|check| !check.service_id.is_empty()) {
-            let of_a_file = |files: &Files| files.services.keys().any(|id| id.as_str() == check.service_id);
+            let of_a_file =
+                |files: &Files| check.service_id.parse().is_ok_and(|id: ServiceId| files.services.contains_key(&id));
             if !of_a_file(&new) && (of_a_file(&old) || self.service_named(&check.service_id).is_none()) {
                 return Err(ApiError::not_found(format!("ServiceID {:?} does not exist", check.service_id)));
             }

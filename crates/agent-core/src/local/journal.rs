@@ -8,10 +8,11 @@
 //! - Once [`JournalStore::append`] succeeds, its records survive any crash.
 //! - A corrupt line is logged and skipped, so that it cannot take down all services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lictor_config::{CheckDefinition, ServiceDefinition};
 use lictor_runtime::fs::{self, File, Fs, Open, write_whole};
@@ -102,7 +103,7 @@ impl Record {
         }
     }
 
-    fn is_retained(&self) -> bool {
+    pub(super) fn is_retained(&self) -> bool {
         matches!(self, Self::Service(_) | Self::Check(_) | Self::Status(_) | Self::Exposed(_))
     }
 
@@ -156,6 +157,8 @@ pub(super) struct JournalStore {
     /// The name of the heartbeat.
     note: Arc<str>,
     journal: Arc<Mutex<Journal>>,
+    /// Whether the journal lacks a change of a check's status.
+    has_lost_status: Arc<AtomicBool>,
 }
 
 /// The write state of the journal.
@@ -167,6 +170,8 @@ struct Journal {
     length: u64,
     /// Length after the last compaction.
     rewritten: u64,
+    /// Removals that have taken effect without being persisted. The next append begins with them.
+    unwritten: Vec<Record>,
 }
 
 impl JournalStore {
@@ -174,7 +179,7 @@ impl JournalStore {
     pub(super) fn open(fs: Arc<dyn Fs>, directory: &Path, node_id: &str) -> io::Result<Self> {
         fs.create_dir_all(directory)?;
         let note = format!("{ALIVE}{node_id}").into();
-        Ok(Self { fs, directory: directory.into(), note, journal: Arc::default() })
+        Ok(Self { fs, directory: directory.into(), note, journal: Arc::default(), has_lost_status: Arc::default() })
     }
 
     fn path(&self) -> PathBuf {
@@ -186,12 +191,12 @@ impl JournalStore {
     /// # Errors
     /// An I/O error. None of the records then takes effect, unless the machine crashes before the next append.
     pub(super) fn append(&self, records: &[Record]) -> io::Result<()> {
+        let mut journal = self.journal.lock();
         let mut bytes = Vec::new();
-        records.iter().try_for_each(|record| record.write(&mut bytes))?;
+        journal.unwritten.iter().chain(records).try_for_each(|record| record.write(&mut bytes))?;
         if bytes.is_empty() {
             return Ok(());
         }
-        let mut journal = self.journal.lock();
         let too_long = journal.length > REWRITE_BYTES_MIN.max(journal.rewritten * REWRITE_FACTOR);
         let file = match journal.file.take() {
             Some(file) if !too_long => file,
@@ -204,7 +209,66 @@ impl JournalStore {
         }
         journal.length += bytes.len() as u64;
         journal.file = Some(file);
+        journal.unwritten.clear();
         Ok(())
+    }
+
+    /// Has the effect of appending `removals`, but needs no free space. After an error, the next append includes them.
+    pub(super) fn erase(&self, removals: &[Record]) -> io::Result<()> {
+        let mut journal = self.journal.lock();
+        let result = self.blank_lines(removals);
+
+        if result.is_err() {
+            journal.unwritten.extend_from_slice(removals);
+            self.distrust_statuses();
+        }
+        result
+    }
+
+    /// Turns the lines that `removals` revoke into empty ones, which every release skips.
+    fn blank_lines(&self, removals: &[Record]) -> io::Result<()> {
+        let mut keys: BTreeSet<_> = removals.iter().map(Record::key).collect();
+        for removal in removals {
+            if let Record::CheckGone(id) = removal {
+                keys.insert((RecordKind::Status, id));
+            }
+        }
+
+        let file = match self.fs.open(&self.path(), Open::Existing) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            file => file?,
+        };
+
+        let mut offset = 0;
+        let mut revoked = Vec::new();
+        for line in fs::read_all(&*file)?.split(|byte| *byte == b'\n') {
+            if let Ok(record) = Record::read(line)
+                && record.is_retained()
+                && keys.contains(&record.key())
+            {
+                revoked.push((record.key().0, offset, line.len()));
+            }
+            offset += line.len() as u64 + 1;
+        }
+
+        // Services first: one that a crash left without its checks would pass.
+        revoked.sort_unstable();
+        for of_one_kind in revoked.chunk_by(|one, other| one.0 == other.0) {
+            for (_, offset, length) in of_one_kind {
+                file.write_all_at(&vec![b'\n'; *length], *offset)?;
+            }
+            file.sync_data()?;
+        }
+        Ok(())
+    }
+
+    /// Makes the next start treat every persisted status as expired, because one of them is outdated.
+    pub(super) fn distrust_statuses(&self) {
+        self.has_lost_status.store(true, Ordering::Relaxed);
+
+        // Either may not exist.
+        let _ = self.fs.note(&self.note, None);
+        let _ = self.fs.open(&self.directory.join(STOPPED), Open::Existing).and_then(|file| file.set_len(0));
     }
 
     /// Compacts the journal.
@@ -301,6 +365,10 @@ impl JournalStore {
     /// # Errors
     /// The host has no such memory-backed storage.
     pub(super) fn note_alive(&self, unix_millis: u64) -> io::Result<()> {
+        if self.has_lost_status.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
         self.fs.note(&self.note, Some(&unix_millis.to_be_bytes()))
     }
 
@@ -309,6 +377,10 @@ impl JournalStore {
     /// # Errors
     /// An I/O error.
     pub(super) fn mark_stopped(&self, unix_millis: u64) -> io::Result<()> {
+        if self.has_lost_status.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
         let file = self.fs.open(&self.directory.join(STOPPED), Open::OrCreate)?;
         file.write_all_at(&unix_millis.to_be_bytes(), 0)?;
         // The heartbeat is obsolete now, and may not exist.

@@ -20,6 +20,8 @@ const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 /// Returns a lower bound on the downtime between `alive` and `now`, both in milliseconds since the epoch. The agent may
 /// have run until the next heartbeat was due. An unknown downtime is treated as infinite.
 pub(super) fn away(alive: Option<u64>, now: u64) -> Duration {
+    // The clock has been set back.
+    let alive = alive.filter(|alive| Duration::from_millis(alive.saturating_sub(now)) <= NOTE_INTERVAL);
     alive.map_or(Duration::MAX, |alive| Duration::from_millis(now.saturating_sub(alive)).saturating_sub(NOTE_INTERVAL))
 }
 
@@ -52,5 +54,16 @@ pub(super) async fn note(local: Arc<Local>, store: JournalStore, clock: Arc<dyn 
         if let Ok(Err(error)) = marked {
             tracing::warn!(%error, "failed to persist the shutdown time in the data directory");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn downtime_is_unknown_after_the_clock_was_set_back() {
+        assert_eq!(away(Some(400_000), 100_000), Duration::MAX);
+        assert_eq!(away(Some(100_000), 400_000), Duration::from_secs(290));
     }
 }

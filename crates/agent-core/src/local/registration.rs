@@ -5,6 +5,7 @@
 //! - Records are persisted before the state changes (see [`super::batch`]).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use lictor_config::registration::sidecar::sidecar_id;
 use lictor_config::reserved::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
@@ -12,10 +13,10 @@ use lictor_config::{CheckDefinition, ServiceDefinition};
 use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, CheckId, Credential, ServiceId};
 
-use super::batch::{Added, Concern, Plan};
+use super::batch::{Concern, Plan};
 use super::journal::{PersistedCheck, PersistedService, Record};
 use super::runner::Running;
-use super::{CHECKS_MAX, Local, SERVICES_MAX, warnings};
+use super::{CHECKS_PER_SERVICE, Local, warnings};
 
 impl Local {
     /// Adds or replaces an instance with its checks and sidecar, and syncs it to the catalog. `replace_existing_checks`
@@ -170,15 +171,25 @@ impl Local {
     fn has_room(&self, service: &str, checks: &[CheckDefinition]) -> Result<(), ApiError> {
         let state = self.state.lock();
         let mut added = self.added.lock();
-        let exists = |id: &str| state.checks.keys().any(|check| check.as_str() == id);
-        let services = added.services
-            + usize::from(!service.is_empty() && !state.services.keys().any(|id| id.as_str() == service));
-        let checks = added.checks + checks.iter().filter(|check| !exists(check.id_text())).count();
-        if state.services.len() + services > SERVICES_MAX || state.checks.len() + checks > CHECKS_MAX {
-            let text = format!("an agent is limited to {SERVICES_MAX} services and {CHECKS_MAX} checks");
-            return Err(ApiError::new(ErrorKind::TooMany, text));
+        let is_new =
+            |check: &&CheckDefinition| check.id_text().parse().is_ok_and(|id: CheckId| !state.checks.contains_key(&id));
+        let new_checks = checks.iter().filter(is_new).count();
+        let new_services = usize::from(service.parse().is_ok_and(|id: ServiceId| !state.services.contains_key(&id)));
+
+        // Files or an earlier limit may have admitted more, and those can still be replaced.
+        let max_services = self.max_services.load(Ordering::Relaxed);
+        let max_checks = CHECKS_PER_SERVICE * max_services;
+        if new_services > max_services.saturating_sub(state.services.len() + added.services)
+            || new_checks > max_checks.saturating_sub(state.checks.len() + added.checks)
+        {
+            let message = format!(
+                "this agent is limited to {max_services} services and {max_checks} checks: raise limits.max_services"
+            );
+            return Err(ApiError::new(ErrorKind::TooMany, message));
         }
-        *added = Added { services, checks };
+
+        added.services += new_services;
+        added.checks += new_checks;
         Ok(())
     }
 

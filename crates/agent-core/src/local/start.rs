@@ -116,6 +116,7 @@ impl Local {
             store,
             changes,
             added: Mutex::default(),
+            max_services: super::SERVICES_MAX.into(),
             replacing_token: tokio::sync::Mutex::new(()),
             files: Mutex::default(),
             state: Mutex::new(LocalState::default()),
@@ -196,7 +197,17 @@ impl Local {
             }
         }
         self.restore_ports(persisted.exposed);
-        self.store.as_ref().map_or(Ok(()), |store| store.append(&lost))
+
+        let Some(store) = &self.store else { return Ok(()) };
+        match store.append(&lost) {
+            // The next start derives the same records again.
+            Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+                tracing::warn!(%error, "the data directory is full, so this agent accepts no registrations");
+                store.distrust_statuses();
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     fn load_files(

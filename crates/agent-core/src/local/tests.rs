@@ -219,7 +219,7 @@ fn identity() -> AgentIdentity {
         datacenter: "dc1".into(),
         server: false,
         bootstrap_expect: 0,
-        address: "127.0.0.1".into(),
+        address: "192.0.2.200".into(),
         tagged_addresses: BTreeMap::new(),
         server_port: 8300,
         serf_lan_port: 8301,

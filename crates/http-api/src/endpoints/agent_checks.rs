@@ -7,10 +7,11 @@ use lictor_agent_core::local::unknown_check;
 use lictor_config::CheckDefinition;
 use lictor_config::decode::{self, Names};
 use lictor_filter::rows;
+use lictor_rpc::extension::RegistrationChange;
 use lictor_types::{ApiError, CheckId, CheckStatus, HealthCheck, Requirement, Resource};
 use serde::Deserialize;
 
-use super::agent_services::find as find_service;
+use super::agent_services::{find as find_service, forward};
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, HttpError};
 use crate::extract::{Caller, PathSuffix};
@@ -119,6 +120,10 @@ async fn changeable(caller: &Caller, id: &str) -> Result<CheckId, HttpError> {
 
 /// `PUT /v1/agent/check/deregister/ID`.
 pub(crate) async fn deregister(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerResult {
+    if find(&caller, &id).is_none() && forward(&caller, &id, RegistrationChange::DeregisterCheck).await? {
+        return Ok(Response::default());
+    }
+
     let id = changeable(&caller, &id).await?;
     caller.state.agent.local.deregister_check(&id).await?;
     Ok(Response::default())
@@ -159,6 +164,11 @@ pub(crate) async fn update(caller: Caller, PathSuffix(id): PathSuffix, body: Jso
 }
 
 async fn update_ttl(caller: &Caller, id: &str, status: CheckStatus, output: String) -> HandlerResult {
+    let change = |id| RegistrationChange::UpdateCheck(id, status, output.clone());
+    if find(caller, id).is_none() && forward(caller, id, change).await? {
+        return Ok(Response::default());
+    }
+
     let id = changeable(caller, id).await?;
     caller.state.agent.local.set_ttl(&id, status, &output).await?;
     Ok(Response::default())

@@ -1,6 +1,7 @@
 //! `/v1/agent/services` and `/v1/agent/service`: this agent's local service instances.
 
 use std::collections::BTreeMap;
+use std::str::FromStr;
 
 use axum::response::Response;
 use data_encoding::HEXLOWER;
@@ -9,7 +10,8 @@ use lictor_agent_core::local::unknown_service;
 use lictor_config::{ServiceDefinition, decode};
 use lictor_filter::rows;
 use lictor_peering::mesh::EGRESS_TAG;
-use lictor_rpc::extension::ExtendedQuery;
+use lictor_rpc::extension::{ExtendedCommand, ExtendedQuery, RegistrationChange};
+use lictor_types::error::ErrorKind;
 use lictor_types::gateway::KIND_MESH_GATEWAY;
 use lictor_types::ports::ServicePort;
 use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY, ServiceAddress, ServiceConnect, Weights};
@@ -192,6 +194,10 @@ pub(crate) async fn register(caller: Caller, body: JsonBody) -> HandlerResult {
 
 /// `PUT /v1/agent/service/deregister/ID`.
 pub(crate) async fn deregister(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerResult {
+    if find(&caller, &id).is_none() && forward(&caller, &id, RegistrationChange::DeregisterService).await? {
+        return Ok(Response::default());
+    }
+
     let id = changeable(&caller, &id).await?;
     caller.state.agent.local.deregister_service(&id).await?;
     Ok(Response::default())
@@ -200,8 +206,13 @@ pub(crate) async fn deregister(caller: Caller, PathSuffix(id): PathSuffix) -> Ha
 /// `PUT /v1/agent/service/maintenance/ID?enable=BOOL&reason=TEXT`.
 pub(crate) async fn maintenance(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerResult {
     let enable = maintenance_enabled(&caller)?;
-    let id = changeable(&caller, &id).await?;
     let reason = caller.params.get("reason").unwrap_or_default();
+    let change = |id| RegistrationChange::SetMaintenance(id, enable.then(|| reason.to_owned()));
+    if find(&caller, &id).is_none() && forward(&caller, &id, change).await? {
+        return Ok(Response::default());
+    }
+
+    let id = changeable(&caller, &id).await?;
     caller.state.agent.local.set_service_maintenance(&id, enable, reason, caller.credential.clone()).await?;
     Ok(Response::default())
 }
@@ -222,6 +233,24 @@ fn maintenance_enabled(caller: &Caller) -> Result<bool, ApiError> {
     };
     let invalid = |_| ApiError::bad_request(format!("Invalid value for enable: {text:?}"));
     caller.params.flag("enable").map_err(invalid)
+}
+
+/// On a server, passes the `change` of an ID that it lacks to the server that holds it. Returns whether there is one.
+pub(super) async fn forward<Id: FromStr>(
+    caller: &Caller,
+    id: &str,
+    change: impl FnOnce(Id) -> RegistrationChange,
+) -> Result<bool, HttpError> {
+    let Some(change) = id.parse().ok().filter(|_| caller.state.agent.identity.server).map(change) else {
+        return Ok(false);
+    };
+
+    match caller.datacenter().execute(&caller.credential, ExtendedCommand::ChangeRegistration(change)).await {
+        Ok(_) => Ok(true),
+        // While the holder is down, a 404 makes the application register here.
+        Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::NoLeader) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Looks up an instance and requires write permission on it.

@@ -81,7 +81,7 @@ async fn get_intentions(ctx: &ReadContext, name: &str) -> HandlerResult {
 }
 
 /// Completes the entries that have sources of peers, which released queries leave out.
-async fn with_peers(
+pub(super) async fn with_peers(
     ctx: &ReadContext,
     entries: Vec<ServiceIntentions>,
     name: Option<&str>,

@@ -1,20 +1,27 @@
 //! `/v1/connect`: roots of the mesh CA, and intentions.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use axum::response::IntoResponse;
 use http::header;
 use lictor_config::config_entry::settle_action;
 use lictor_config::decode::{self, Names};
+use lictor_peering::PeeredIntentions;
+use lictor_rpc::relay;
 use lictor_types::command::{IntentionDelete, IntentionUpsert};
-use lictor_types::intention::{AUDIT_SOURCE, Action, IntentionPermission};
+use lictor_types::intention::{AUDIT_SOURCE, Action, ID_META_KEY, IntentionPermission};
 use lictor_types::query::{IntentionMatch, IntentionQuery};
-use lictor_types::{Answer, ApiError, CaRoots, Command, Intention, Query, QueryOptions, SourceIntention};
+use lictor_types::{
+    Answer, ApiError, CaRoots, Command, Intention, Query, QueryOptions, ServiceIntentions, SourceIntention,
+};
 use serde::{Deserialize, Serialize};
 
+use super::config_entries::with_peers;
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, HttpError, unexpected};
 use crate::extract::{Meta, ReadContext, WriteContext};
+use crate::filter_params;
 use crate::params::Params;
 
 /// Maximum number of names in one `match` request.
@@ -44,10 +51,50 @@ pub(crate) async fn roots(ctx: ReadContext) -> HandlerResult {
 
 /// `GET /v1/connect/intentions`.
 pub(crate) async fn intentions(ctx: ReadContext) -> HandlerResult {
-    let (meta, Answer::Intentions(intentions)) = ctx.read_filtered(Query::Intentions).await? else {
-        return unexpected();
-    };
-    ctx.respond(meta, &intentions)
+    let (read, relayed_via) = relay::observe(ctx.read_filtered(Query::Intentions)).await;
+    let (meta, Answer::Intentions(intentions)) = read? else { return unexpected() };
+    // The relay carries nothing about peers.
+    if let Some(via) = relayed_via {
+        relay::mark(via);
+        return ctx.respond(meta, &intentions);
+    }
+
+    let local = intentions.into_iter().map(|intention| (String::new(), intention));
+    let all = local.chain(intentions_of_peers(&ctx).await?);
+    let mut listed: Vec<_> = all.map(|(source_peer, intention)| Listed { source_peer, intention }).collect();
+    listed.sort_by_key(|listed| Reverse(listed.intention.source.precedence));
+    ctx.respond(meta, &listed)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Listed {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    source_peer: String,
+    #[serde(flatten)]
+    intention: Intention,
+}
+
+/// The intentions for services of peers that match the request's filter, each with its peer.
+async fn intentions_of_peers(ctx: &ReadContext) -> Result<Vec<(String, Intention)>, HttpError> {
+    let mut intentions = Vec::new();
+    for PeeredIntentions { entry, peers } in with_peers(ctx, Vec::new(), None).await? {
+        let ServiceIntentions { name, create_index, modify_index, meta, .. } = entry;
+        for (peer, sources) in peers {
+            for mut source in sources {
+                // The derived ID would be that of the local intention with the same names.
+                source.own_meta.insert(ID_META_KEY.into(), String::new());
+                let intention =
+                    Intention { destination: name.clone(), source, create_index, modify_index, meta: meta.clone() };
+                intentions.push((peer.clone(), intention));
+            }
+        }
+    }
+
+    if let Some(filter) = filter_params::filter(&ctx.params, lictor_filter::rows::peered_intention).await? {
+        filter_params::evaluate(&ctx.params, || intentions.retain(|intention| filter.matches(intention))).await?;
+    }
+    Ok(intentions)
 }
 
 /// `GET /v1/connect/intentions/exact`.
@@ -70,6 +117,7 @@ pub(crate) struct IntentionBody {
     description: String,
     #[serde(rename = "SourceNS")]
     source_ns: String,
+    source_peer: String,
     pub(crate) source_name: String,
     #[serde(rename = "DestinationNS")]
     destination_ns: String,
@@ -145,6 +193,11 @@ fn upsert(source: String, destination: String, body: IntentionBody) -> Result<Co
                 "namespace {namespace:?} does not exist; there is only \"default\""
             )));
         }
+    }
+    if !body.source_peer.is_empty() {
+        return Err(HttpError::bad_request(
+            "SourcePeer is not supported here: write the service-intentions config entry",
+        ));
     }
     if !body.source_type.is_empty() && body.source_type != "consul" {
         return Err(ApiError::failed("SourceType must be set to 'consul'").into());

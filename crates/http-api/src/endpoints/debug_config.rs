@@ -113,6 +113,12 @@ fn behavior(config: &Config) -> Vec<(&'static str, Value)> {
         "Datacenter": config.datacenter,
         "NodeName": config.node_name,
     });
+    let telemetry = json!({
+        "DisableHostname": config.telemetry.disable_hostname,
+        "MetricsPrefix": config.telemetry.metrics_prefix,
+        // No series expires. Monitors take `0s` for a disabled endpoint, so this is Go's longest duration.
+        "PrometheusOpts": { "Expiration": "2562047h47m16s", "Name": config.telemetry.metrics_prefix },
+    });
     vec![
         ("ACLEnableKeyListPolicy", json!(config.acl.key_list_policy)),
         ("ACLResolverSettings", resolver),
@@ -126,6 +132,7 @@ fn behavior(config: &Config) -> Vec<(&'static str, Value)> {
         ("NodeMeta", json!(config.node_meta)),
         ("ReadReplica", json!(config.read_replica)),
         ("SessionTTLMin", json!(duration::format(config.session_ttl_min))),
+        ("Telemetry", telemetry),
         ("TxnMaxReqLen", json!(config.limits.txn_max_req_len)),
         ("UIConfig", json!({ "Enabled": config.http.ui.is_some() })),
     ]

@@ -24,7 +24,9 @@ struct NodeJson<'a> {
     id: &'a str,
     node: &'a str,
     address: &'a str,
+    #[serde(serialize_with = "lictor_types::json::null_if_empty")]
     tagged_addresses: &'a BTreeMap<String, String>,
+    #[serde(serialize_with = "lictor_types::json::null_if_empty")]
     meta: &'a BTreeMap<String, String>,
     services: &'a [NodeService],
     checks: &'a [HealthCheck],

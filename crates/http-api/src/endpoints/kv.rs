@@ -1,5 +1,7 @@
 //! `/v1/kv`: the key/value store.
 
+mod listing;
+
 use aws_lc_rs::digest::{Context, SHA256};
 use axum::response::Response;
 use bytes::Bytes;
@@ -13,21 +15,24 @@ use lictor_types::{Answer, ApiError, Command, Index, KvEntry, KvVerb, Query};
 use serde::{Serialize, Serializer};
 
 use crate::body::ValueBody;
-use crate::error::{HandlerResult, text, unexpected};
-use crate::extract::{PathSuffix, ReadContext, WriteContext};
+use crate::error::{HandlerResult, HttpError, text, unexpected};
+use crate::extract::{Meta, PathSuffix, ReadContext, WriteContext, unwritable};
+use crate::json;
 use crate::params::Params;
+use crate::shared_bodies::SHARED_FROM;
 
 /// `GET /v1/kv/KEY`: one entry. `recurse` returns all entries under the prefix, `keys` only their names, and `raw` the
 /// bare value.
 pub(crate) async fn get(ctx: ReadContext, PathSuffix(key): PathSuffix) -> HandlerResult {
+    // Boxed, so that the watchers of one key hold no room for a listing.
     if ctx.params.has("keys") {
-        return keys(&ctx, key).await;
+        // Consul also accepts this misspelling.
+        let separator =
+            ctx.params.get("separator").or_else(|| ctx.params.get("seperator")).unwrap_or_default().to_owned();
+        return Box::pin(listing::get(ctx, Query::KvKeys(KeysQuery { prefix: key, separator }))).await;
     }
-
     if ctx.params.has("recurse") {
-        let (meta, Answer::KvEntries(entries)) = ctx.read(Query::KvList(key)).await? else { return unexpected() };
-        let entries: Vec<EntryJson<'_>> = entries.iter().map(EntryJson::new).collect();
-        return if entries.is_empty() { Ok(ReadContext::absent(meta)) } else { ctx.respond(meta, &entries) };
+        return Box::pin(listing::get(ctx, Query::KvList(key))).await;
     }
 
     check_key(&key)?;
@@ -35,8 +40,39 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(key): PathSuffix) -> Handle
     match entry {
         None => Ok(ReadContext::absent(meta)),
         Some(entry) if ctx.params.has("raw") => Ok(meta.onto(raw(entry.value))),
-        Some(entry) => ctx.respond(meta, &[EntryJson::new(&entry)]),
+        Some(entry) if entry.value.len() < SHARED_FROM => ctx.respond(meta, &[EntryJson::new(&entry)]),
+        Some(entry) => respond(&ctx, meta, Answer::KvEntries(vec![entry])),
     }
+}
+
+/// Responds with entries or keys. Equal large results are encoded once.
+fn respond(ctx: &ReadContext, meta: Meta, answer: Answer) -> HandlerResult {
+    let bodies = &ctx.state.bodies;
+    let source = (answer, ctx.is_pretty());
+    if let Some(body) = bodies.encoded_from(&source) {
+        return Ok(meta.onto(Response::new(body.into())));
+    }
+
+    let mut body = Bytes::from(encode(&source.0, ctx.is_pretty())?);
+    if body.len() >= SHARED_FROM {
+        body = bodies.share(body, Some(source))?.plain.clone();
+    }
+    Ok(meta.onto(Response::new(body.into())))
+}
+
+/// The JSON array of entries or keys.
+fn encode(answer: &Answer, is_pretty: bool) -> Result<Vec<u8>, HttpError> {
+    let encoded = match answer {
+        Answer::KvEntries(entries) => json::to_bytes(&Vec::from_iter(entries.iter().map(EntryJson::new)), is_pretty),
+        Answer::Keys(keys) => json::to_bytes(keys, is_pretty),
+        _ => return unexpected(),
+    };
+
+    let mut bytes = encoded.map_err(unwritable)?;
+    if is_pretty {
+        bytes.push(b'\n');
+    }
+    Ok(bytes)
 }
 
 /// `GET /v1/internal/kv-digest?prefix=`: the SHA-256 of a tree, as a list of bytes. The operator verifies its tables by it.
@@ -86,16 +122,6 @@ fn raw(value: Vec<u8>) -> Response {
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(HeaderName::from_static("content-security-policy"), HeaderValue::from_static("sandbox"));
     response
-}
-
-async fn keys(ctx: &ReadContext, prefix: String) -> HandlerResult {
-    // Consul also accepts this misspelling.
-    let separator = ctx.params.get("separator").or_else(|| ctx.params.get("seperator")).unwrap_or_default().to_owned();
-    let at_root = prefix.is_empty();
-    let (meta, Answer::Keys(keys)) = ctx.read(Query::KvKeys(KeysQuery { prefix, separator })).await? else {
-        return unexpected();
-    };
-    if keys.is_empty() && !at_root { Ok(ReadContext::absent(meta)) } else { ctx.respond(meta, &keys) }
 }
 
 /// `PUT /v1/kv/KEY`: stores the body. `cas` requires the entry to be at that index; `acquire` and `release` require
@@ -205,8 +231,8 @@ mod tests {
                 create_index: Index(3),
                 modify_index: Index(4),
             };
-            let expected = crate::json::to_bytes(&entry, is_pretty).unwrap();
-            assert_eq!(crate::json::to_bytes(&EntryJson::new(&entry), is_pretty).unwrap(), expected, "{length} bytes");
+            let expected = json::to_bytes(&entry, is_pretty).unwrap();
+            assert_eq!(json::to_bytes(&EntryJson::new(&entry), is_pretty).unwrap(), expected, "{length} bytes");
         }
     }
 

@@ -1,5 +1,7 @@
 //! `/v1/agent/metrics`: agent metrics, in Consul's JSON format or the Prometheus text format.
 
+mod process;
+
 use std::collections::BTreeMap;
 
 use axum::body::{Body, Bytes};
@@ -64,7 +66,8 @@ pub(crate) async fn metrics(caller: Caller, headers: HeaderMap) -> HandlerResult
     let accepted = headers.get(header::ACCEPT).and_then(|it| it.to_str().ok()).unwrap_or_default();
     if caller.params.text("format") == Some("prometheus") || accepted.contains("application/openmetrics-text") {
         const EXPOSITION: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-        let mut response: Response = text(StatusCode::OK, registry.prometheus(&naming(&agent.config.load())));
+        let exposition = registry.prometheus(&naming(&agent.config.load())) + &process::exposition();
+        let mut response: Response = text(StatusCode::OK, exposition);
         response.headers_mut().insert(header::CONTENT_TYPE, EXPOSITION);
         return Ok(response);
     }

@@ -1,7 +1,7 @@
 //! Encodes RPC responses as gRPC bodies.
 //!
 //! Every sidecar watches the instances of its upstreams, so one change sends the same rows to thousands of connections.
-//! They are encoded once, and all those responses share the bytes.
+//! They are encoded once, and all those responses share the bytes. So do the responses with equal KV listings.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -84,16 +84,23 @@ pub(super) fn status_ok() -> Frame<Bytes> {
     Frame::trailers(HeaderMap::from_iter([(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"))]))
 }
 
-/// Returns the encoding of `response` in parts, of which the instances of a service are a shared one.
+/// Returns the encoding of `response` in parts, of which the instances of a service or a KV listing are a shared one.
 fn encode(mut response: Response, recent: &EncodedRows) -> Vec<Bytes> {
-    let Response::Read(Read { answer: Answer::CheckServiceNodes(rows), .. }) = &mut response else {
-        return vec![encoding::encode(&response).into()];
+    let rows = match &mut response {
+        Response::Read(Read { answer: Answer::CheckServiceNodes(rows), .. }) => recent.encoded(&std::mem::take(rows)),
+        Response::Read(Read { answer: Answer::KvEntries(entries), .. }) => {
+            recent.deduplicated(encoding::encode(&std::mem::take(entries)))
+        }
+        Response::Read(Read { answer: Answer::Keys(keys), .. }) => {
+            recent.deduplicated(encoding::encode(&std::mem::take(keys)))
+        }
+        _ => return vec![encoding::encode(&response).into()],
     };
-    let rows = std::mem::take(rows);
+
     let envelope = Bytes::from(encoding::encode(&response));
     let Ok(at) = offset_of_rows(&envelope) else { unreachable!("the fields of a response are permanent") };
     // An empty list takes one byte.
-    vec![envelope.slice(..at), recent.encoded(&rows), envelope.slice(at + 1..)]
+    vec![envelope.slice(..at), rows, envelope.slice(at + 1..)]
 }
 
 fn offset_of_rows(response: &[u8]) -> Result<usize, minicbor::decode::Error> {
@@ -108,19 +115,36 @@ fn offset_of_rows(response: &[u8]) -> Result<usize, minicbor::decode::Error> {
     Ok(decoder.position())
 }
 
-/// The latest encoded rows, newest first. They are found by identity, so callers share bytes only if the query cache
-/// gave them the same rows.
+/// The latest encoded rows, newest first.
 #[derive(Default)]
-struct EncodedRows(Mutex<VecDeque<(RowsMark<CheckServiceNode>, Bytes)>>);
+struct EncodedRows(Mutex<VecDeque<(Option<RowsMark<CheckServiceNode>>, Bytes)>>);
 
 impl EncodedRows {
+    /// Instances are found by identity, so callers share bytes only if the query cache gave them the same rows.
     fn encoded(&self, rows: &Rows<CheckServiceNode>) -> Bytes {
-        if let Some((_, bytes)) = self.0.lock().iter().find(|(mark, _)| rows.has(mark)) {
+        if let Some((_, bytes)) =
+            self.0.lock().iter().find(|(mark, _)| mark.as_ref().is_some_and(|mark| rows.has(mark)))
+        {
             return bytes.clone();
         }
-        let bytes = Bytes::from(encoding::encode(rows).into_boxed_slice());
+        self.insert(Some(rows.mark()), encoding::encode(rows))
+    }
+
+    /// Replaces `encoded` by equal recent bytes.
+    fn deduplicated(&self, encoded: Vec<u8>) -> Bytes {
+        if encoded.len() <= COPIED_BYTES_MAX {
+            return encoded.into();
+        }
+        if let Some((_, bytes)) = self.0.lock().iter().find(|(_, bytes)| *bytes == encoded) {
+            return bytes.clone();
+        }
+        self.insert(None, encoded)
+    }
+
+    fn insert(&self, mark: Option<RowsMark<CheckServiceNode>>, encoded: Vec<u8>) -> Bytes {
+        let bytes = Bytes::from(encoded.into_boxed_slice());
         let mut recent = self.0.lock();
-        recent.push_front((rows.mark(), bytes.clone()));
+        recent.push_front((mark, bytes.clone()));
         while recent.len() > CACHED_MAX || recent.iter().map(|(_, it)| it.len()).sum::<usize>() > CACHED_BYTES_MAX {
             recent.pop_back();
         }

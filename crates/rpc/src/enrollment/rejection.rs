@@ -6,7 +6,8 @@
 //! - A restarted server rejects every certificate until it has applied its log. Only an alert that follows the hello of
 //!   a server with a mesh CA counts, so a restart of all servers causes no login.
 //! - While its certificate is valid, a client never logs in to a cluster that started empty in place of its own. That
-//!   cluster's roots, intentions and catalog would replace the ones that the client still works with.
+//!   cluster's roots, intentions and catalog would replace the ones that the client still works with. A client that
+//!   works with none of them can waive this.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +42,7 @@ const TLS_ALERT: &str = "received fatal alert";
 pub(super) struct Origin<'a> {
     trust_domain: String,
     cluster_id: Option<&'a str>,
+    joins_empty_cluster: &'a (dyn Fn() -> bool + Send + Sync),
 }
 
 impl Origin<'_> {
@@ -51,6 +53,7 @@ impl Origin<'_> {
         hello.trust_domain != self.trust_domain
             && self.cluster_id != Some(cluster)
             && hello.trust_domain.strip_suffix(".consul") == Some(cluster)
+            && !(self.joins_empty_cluster)()
     }
 }
 
@@ -59,6 +62,19 @@ impl Session {
     /// from [`Session::login_to_cluster`], if known.
     pub async fn run(
         self,
+        login: (KeyedChain, Option<String>),
+        forwarder: Arc<Forwarder>,
+        credential: impl Fn() -> Credential + Send + Sync,
+        relogged: impl Fn(Credential) + Send + Sync,
+    ) {
+        self.run_joining(|| false, login, forwarder, credential, relogged).await;
+    }
+
+    /// Like [`Session::run`], but logs in to servers that have started empty while `joins_empty_cluster` holds.
+    #[doc(hidden)]
+    pub async fn run_joining(
+        self,
+        joins_empty_cluster: impl Fn() -> bool + Send + Sync,
         (mut chain, mut cluster_id): (KeyedChain, Option<String>),
         forwarder: Arc<Forwarder>,
         credential: impl Fn() -> Credential + Send + Sync,
@@ -67,7 +83,11 @@ impl Session {
         let datacenter = Arc::clone(&forwarder) as SharedDatacenter;
         loop {
             let trust_domain = peer_spiffe_id(chain.certificates()).map(|id| id.trust_domain().to_string());
-            let origin = Origin { trust_domain: trust_domain.unwrap_or_default(), cluster_id: cluster_id.as_deref() };
+            let origin = Origin {
+                trust_domain: trust_domain.unwrap_or_default(),
+                cluster_id: cluster_id.as_deref(),
+                joins_empty_cluster: &joins_empty_cluster,
+            };
             (chain, cluster_id) = tokio::select! {
                 next = self.next_certificate(&chain, &datacenter, Some(&forwarder), &credential, &relogged) => {
                     (next, cluster_id.clone())
@@ -251,7 +271,7 @@ mod tests {
     #[test]
     fn only_another_cluster_with_its_own_mesh_ca_is_empty() {
         // The client logged in to the cluster `b` while that held a backup of `a`.
-        let origin = Origin { trust_domain: "a.consul".into(), cluster_id: Some("b") };
+        let origin = Origin { trust_domain: "a.consul".into(), cluster_id: Some("b"), joins_empty_cluster: &|| false };
         for (domain, cluster, is_empty) in
             [("c", "c", true), ("a", "c", false), ("d", "c", false), ("b", "b", false), ("a", "a", false)]
         {

@@ -47,6 +47,27 @@ pub enum ExtendedQuery {
     /// The CA's `Config` as a user has last written it. It does not block.
     #[n(8)]
     WrittenCaConfig,
+    /// A page of a KV listing: the one at the cursor, or else the first, from a state with at least this index. It does
+    /// not block.
+    #[n(9)]
+    KvPage(#[n(0)] Box<Query>, #[n(1)] Option<KvCursor>, #[n(2)] Index),
+}
+
+/// Where a KV listing continues.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct KvCursor {
+    /// Identifies the state that a server retains for the listing.
+    #[n(0)]
+    pub listing: u64,
+    /// The index of the listed prefix in that state.
+    #[n(1)]
+    pub index: Index,
+    /// The first key of the page.
+    #[n(2)]
+    pub start: String,
 }
 
 /// The result of an [`ExtendedQuery`].
@@ -81,6 +102,9 @@ pub enum ExtendedAnswer {
     /// Of [`ExtendedQuery::WrittenCaConfig`].
     #[n(8)]
     WrittenCaConfig(#[n(0)] Option<String>),
+    /// Of [`ExtendedQuery::KvPage`]. The last page has no cursor.
+    #[n(9)]
+    KvPage(#[n(0)] Box<Answer>, #[n(1)] Option<KvCursor>),
 }
 
 /// Like [`lictor_types::Read`], with the same fields.

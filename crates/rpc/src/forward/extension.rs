@@ -1,5 +1,6 @@
 //! Forwards extended commands and queries.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -11,6 +12,7 @@ use super::remote_dc::DatacenterRoute;
 use super::retries::too_often;
 use super::{Forwarder, no_servers};
 use crate::extension::{self, ExtendedCommand, ExtendedQuery, ExtendedResponse, InquiryResponse};
+use crate::origin;
 
 impl Forwarder {
     pub(super) async fn execute_in(
@@ -22,25 +24,36 @@ impl Forwarder {
         if !command.is_of_user() {
             return Err(extension::unsupported());
         }
+        self.rate.take().map_err(too_often)?;
+
+        let is_write = command.is_write();
         let command = match &datacenter.name {
             Some(name) => ExtendedCommand::Remote(name.clone(), encoding::encode(&command)),
             None => command,
         };
         let limit = *self.call_timeout.lock();
-        self.at_any_server(false, |address| {
+        let attempts = self.at_any_server(false, |address| {
             let request = (credential.clone(), command.clone());
             async move { self.pool.execute(&address, request, limit).await }
-        })
-        .await
+        });
+        origin::with_request_id(is_write, || self.request_ids.next(&*self.rng), attempts).await
     }
 
     pub(super) async fn inquire_in(
         &self,
         datacenter: &DatacenterRoute,
         credential: &Credential,
-        query: ExtendedQuery,
+        mut query: ExtendedQuery,
         options: QueryOptions,
     ) -> InquiryResponse {
+        match &mut query {
+            // The rejected read has paid for its pages. Like it, they must include this agent's writes.
+            ExtendedQuery::KvPage(_, _, at_least) => {
+                at_least.0 = at_least.0.max(datacenter.acknowledged.load(Ordering::Acquire))
+            }
+            _ => self.rate.take().map_err(too_often)?,
+        }
+
         let wait = options.block.map_or(Duration::ZERO, |block| block.wait());
         let _permit = if wait.is_zero() { None } else { Some(self.blocking_queries.park()?) };
         let begun = Instant::now();
@@ -61,7 +74,6 @@ impl Forwarder {
         is_background: bool,
         call: impl Fn(String) -> F,
     ) -> Result<T, ApiError> {
-        self.rate.take().map_err(too_often)?;
         let mut deadline = (!is_background).then(|| Instant::now() + self.hold);
         let mut failures = 0;
         loop {

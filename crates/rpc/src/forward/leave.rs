@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::Operation;
-use lictor_types::{ApiError, Credential, NodeName};
+use lictor_types::{ApiError, Credential, Member, NodeName};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -44,6 +44,14 @@ impl Forwarder {
     /// No server acknowledged the leave; the member will be marked as failed.
     pub async fn leave(&self, credential: &Credential, node: NodeName) -> Result<(), ApiError> {
         self.leave_within(credential, node, DEFAULT_LIMIT).await
+    }
+
+    /// Like [`Self::leave_within`], but spares another process that has the name by now. `login` is the token of this
+    /// one's login, or anonymous.
+    #[doc(hidden)]
+    pub async fn leave_as(&self, login: &Credential, member: Member, limit: Option<Duration>) -> Result<(), ApiError> {
+        let leave = self.leave_within(login, member.name, limit.unwrap_or(DEFAULT_LIMIT));
+        crate::origin::edited(|origin| origin.leaving_node_id = Some(member.id.into()), leave).await
     }
 
     /// Like [`Self::leave`], with a timeout. That is shortened in a long outage of all servers.

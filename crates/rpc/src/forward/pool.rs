@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::connection::{ClientStream, RpcConnection, RpcError, Timeouts};
+use crate::connection::{CONCURRENT_CALLS_MAX, ClientStream, RpcConnection, RpcError, Timeouts};
 use crate::extension::{self, ExtendedRequest, ExtendedResponse, Inquiry, InquiryResponse};
 use crate::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
 use crate::login::LoginConnection;
@@ -25,6 +25,8 @@ use crate::relay::{RelayRequest, RelayResponse};
 use crate::stream::wire;
 use crate::traffic::{TrafficRequest, TrafficResponse};
 
+/// Maximum blocking queries per connection. An eighth of its streams is reserved for other calls.
+pub(super) const BLOCKING_CALLS_MAX: usize = (CONCURRENT_CALLS_MAX - CONCURRENT_CALLS_MAX / 8) as usize;
 /// Maximum pooled addresses. The least recently used is evicted first.
 const ADDRESSES_MAX: usize = 16;
 /// Idle timeout of a connection; agents occasionally switch servers.
@@ -71,6 +73,24 @@ struct Connection {
     presence: Option<(Instant, bool)>,
     /// The liveness probe in flight, shared by all concurrent callers.
     probe: Option<watch::Receiver<Option<bool>>>,
+    /// Each blocking query on this connection holds a clone.
+    blocking_calls: Arc<()>,
+    /// The connection for the blocking queries that do not fit on this one.
+    overflow: Option<Arc<Mutex<Connection>>>,
+}
+
+/// Returns the first connection from `connection` on that has room for a blocking query, and the query's guard.
+fn admit_blocking_call(mut connection: Arc<Mutex<Connection>>) -> (Arc<Mutex<Connection>>, Arc<()>) {
+    loop {
+        let mut state = connection.lock();
+        if Arc::strong_count(&state.blocking_calls) <= BLOCKING_CALLS_MAX {
+            return (Arc::clone(&connection), Arc::clone(&state.blocking_calls));
+        }
+
+        let overflow = Arc::clone(state.overflow.get_or_insert_default());
+        drop(state);
+        connection = overflow;
+    }
 }
 
 /// A server that cannot read the message does not know the method or the variant.
@@ -121,8 +141,11 @@ impl RpcPool {
         request: Request,
         limit: Duration,
     ) -> Boxed<'a, Result<Response, RpcError>> {
+        let is_blocking = !request.body.wait().is_zero();
         // Boxed so that this future does not inflate callers that rarely need to call a server.
-        Box::pin(self.on_connection(address, limit, |open, left| async move { open.call(request, left).await }))
+        Box::pin(self.on_fitting_connection(address, is_blocking, limit, |open, left| async move {
+            open.call(request, left).await
+        }))
     }
 
     /// Like [`Self::call`], for an extended command.
@@ -142,7 +165,10 @@ impl RpcPool {
 
     /// Like [`Self::call`], for an extended query.
     pub(super) async fn inquire(&self, address: &str, request: Inquiry, limit: Duration) -> InquiryResponse {
-        let call = self.on_connection(address, limit, |open, left| async move { open.inquire(request, left).await });
+        let is_blocking = request.2.block.is_some();
+        let call = self.on_fitting_connection(address, is_blocking, limit, |open, left| async move {
+            open.inquire(request, left).await
+        });
         call.await.map_err(extension_error)?
     }
 
@@ -212,15 +238,31 @@ impl RpcPool {
         self.on_connection(address, limit, |open, left| async move { open.open_stream(request, left).await }).await
     }
 
-    /// Runs `call` with the connection to `address` and the time that the dial left of `limit`.
-    async fn on_connection<T, F: Future<Output = Result<T, RpcError>>>(
+    /// Like [`Self::on_fitting_connection`], for a call that does not block.
+    fn on_connection<T, F: Future<Output = Result<T, RpcError>>>(
         &self,
         address: &str,
         limit: Duration,
         call: impl FnOnce(RpcConnection, Duration) -> F,
+    ) -> impl Future<Output = Result<T, RpcError>> {
+        self.on_fitting_connection(address, false, limit, call)
+    }
+
+    /// Runs `call` with a connection to `address` and the time that the dial left of `limit`.
+    async fn on_fitting_connection<T, F: Future<Output = Result<T, RpcError>>>(
+        &self,
+        address: &str,
+        is_blocking: bool,
+        limit: Duration,
+        call: impl FnOnce(RpcConnection, Duration) -> F,
     ) -> Result<T, RpcError> {
         let start = Instant::now();
-        let slot = self.slot(address, start);
+        let mut slot = self.slot(address, start);
+        let _guard;
+        if is_blocking {
+            (slot, _guard) = admit_blocking_call(slot);
+        }
+
         let dial_wait = limit.min(DIAL_WAIT);
         let opened = tokio::time::timeout(dial_wait, self.open(address, &slot)).await;
         let (connection, generation) = opened.unwrap_or_else(|_| {

@@ -31,6 +31,8 @@ use lictor_types::error::ErrorKind;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use memory_budget::Reservation;
+#[doc(hidden)]
+pub use memory_budget::hold_for_stream;
 pub use memory_budget::{SMALL_BYTES, hold, hold_until_written};
 
 /// Permits per source: how many of its requests are processed concurrently.

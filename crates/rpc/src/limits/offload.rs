@@ -32,7 +32,7 @@ pub async fn run<T>(is_heavy: bool, work: impl FnOnce() -> T) -> Result<T, ApiEr
     }
     let Ok(Ok(_permit)) = Box::pin(tokio::time::timeout(WAIT_MAX, PERMITS.acquire())).await else {
         let text = "rate limit exceeded, try again later or against a different server: too many requests with \
-                    regular expressions";
+                    regular expressions or large results";
         return Err(ApiError::new(ErrorKind::TooMany, text));
     };
     Ok(tokio::task::block_in_place(work))

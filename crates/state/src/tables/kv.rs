@@ -3,7 +3,7 @@
 //! Invariants
 //! - Writing an identical entry is a no-op: it takes no new index and wakes no watches.
 //! - A delete leaves a tombstone, so a blocking query's index never decreases. Tombstones are reaped oldest first,
-//!   after which every prefix index is at least that of the last reaped tombstone.
+//!   and leave their index to the prefixes that had them (see `kv_reaped`).
 //! - `lock_index` counts lock acquisitions and only grows while the key exists. No write, release or session
 //!   invalidation resets it.
 
@@ -19,6 +19,7 @@ use lictor_types::{ApiError, Index, KvEntry, Timestamp};
 use minicbor::{Decode, Encode};
 
 use super::kv_blocks::{Blocks, span};
+use super::kv_reaped::{ReapedPrefixes, common_prefix};
 use super::lock_delays::LockDelays;
 use super::sessions::Sessions;
 use super::{Key, under};
@@ -88,6 +89,8 @@ pub(crate) struct Kv {
     tombstones_by_index: OrdSet<(Index, Key)>,
     /// The index of the last tombstone that was reaped.
     reaped: Index,
+    /// `None` while a server may be of 0.5.0 or older. For those, `reaped` counts for every prefix.
+    pub(crate) reaped_prefixes: Option<ReapedPrefixes>,
     blocks: Blocks,
     /// The rows and tombstones of the address table, by the index of their last change.
     address_changes: OrdSet<(Index, Key)>,
@@ -362,6 +365,29 @@ impl Kv {
             self.set_tombstone(&key, None);
             self.blocks.reaped(&key);
             self.reaped = self.reaped.max(index);
+            self.mark_reaped(&key, index);
+        }
+    }
+
+    /// Makes the tombstones that are reaped from now on count only for their own prefixes.
+    pub(crate) fn begin_reaped_prefixes(&mut self) {
+        if self.reaped_prefixes.is_none() {
+            self.reaped_prefixes.get_or_insert_default().floor = self.reaped;
+        }
+    }
+
+    fn mark_reaped(&mut self, key: &Key, index: Index) {
+        let Some(prefixes) = &mut self.reaped_prefixes else { return };
+        // They are older, and either covered by what follows or without an entry.
+        prefixes.remove_above(key);
+
+        let neighbours = [self.rows.get_prev(key), self.rows.get_next(key)].into_iter().flatten();
+        let closest = neighbours.map(|(other, stored)| (common_prefix(key, other), stored.modify_index)).max();
+        // A newer neighbour gives these prefixes a higher index anyway.
+        if let Some((prefix, written)) = closest
+            && written < index
+        {
+            prefixes.insert(prefix, index);
         }
     }
 
@@ -379,9 +405,18 @@ impl Kv {
         under(&self.rows, prefix).map(|(key, stored)| (key.clone(), Arc::clone(stored))).collect()
     }
 
-    /// The keys from `start` on, in order.
+    /// The entries from the key `start` on, in order.
+    pub(crate) fn entries_from<'a>(
+        &'a self,
+        start: &str,
+    ) -> impl Iterator<Item = (&'a str, &'a StoredEntry)> + use<'a> {
+        let rows = self.rows.range::<_, Key>((Bound::Included(Key::from(start)), Bound::Unbounded));
+        rows.map(|(key, stored)| (&**key, &**stored))
+    }
+
+    /// Their keys.
     pub(crate) fn keys_from<'a>(&'a self, start: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-        self.rows.range::<_, Key>((Bound::Included(Key::from(start)), Bound::Unbounded)).map(|(key, _)| &**key)
+        self.entries_from(start).map(|(key, _)| key)
     }
 
     /// The index of the last change under a prefix, including deletions. Falls back to the table's index.
@@ -390,10 +425,9 @@ impl Kv {
             return indexes.of_table(Table::Kv);
         }
         let scan = |start: &str, end: Option<&str>| highest_index(&self.rows, &self.tombstones, prefix, start, end);
-        match self.blocks.highest_under(prefix, &scan) {
-            Some(index) => index.max(self.reaped),
-            None => indexes.of_table(Table::Kv),
-        }
+        let Some(index) = self.blocks.highest_under(prefix, &scan) else { return indexes.of_table(Table::Kv) };
+
+        index.max(self.reaped_prefixes.as_ref().map_or(self.reaped, |prefixes| prefixes.index_under(prefix)))
     }
 
     pub(crate) fn rows(&self) -> impl ExactSizeIterator<Item = KvEntry> {
@@ -445,6 +479,48 @@ fn missing_session() -> ApiError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn prefix_with_keys_has_the_index_of_its_own_last_change_at_any_age() {
+        let mut store = crate::Store::new();
+        store.kv.begin_reaped_prefixes();
+        let mut last_changes = std::collections::BTreeMap::new();
+
+        for step in 2..8_000_u64 {
+            let random =
+                step.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 32;
+            let key = format!("{}/{}", ["a", "é", "è"][random as usize % 3], random / 3 % 900);
+            let now = Timestamp(0).after(Duration::from_secs(step * 100));
+            let mut commit = Commit::new(Index(step), now, now);
+
+            store.kv.reap(now);
+            if store.kv.get(&key).is_some() {
+                store.kv.remove(&mut commit, &mut store.indexes, &key);
+            } else {
+                store.kv.set(&mut commit, &mut store.indexes, Content { key: &key, value: b"", flags: 0 });
+            }
+            for prefix in (1..=key.len()).filter_map(|length| key.get(..length)) {
+                last_changes.insert(prefix.to_owned(), Index(step));
+            }
+
+            if step % 500 == 0 {
+                let restored = crate::Store::restore(&store.snapshot()).unwrap();
+                for (prefix, index) in last_changes.iter().filter(|(prefix, _)| store.kv.under(prefix).next().is_some())
+                {
+                    let indexes = [&store, &restored].map(|state| state.kv.index_under(prefix, &state.indexes));
+                    assert_eq!(indexes, [*index; 2], "{prefix} at {step}");
+                }
+            }
+        }
+
+        let mut released = store.clone();
+        released.kv.reaped_prefixes = None;
+        assert_eq!(store.hash(), released.hash());
+
+        store.kv.remove_under(&mut Commit::new(Index(8_000), Timestamp(0), Timestamp(0)), &mut store.indexes, "");
+        store.kv.reap(Timestamp(u64::MAX / 2));
+        assert_eq!(store.kv.reaped_prefixes.unwrap().marks().len(), 0);
+    }
 
     #[test]
     fn prefix_index_equals_a_full_scan_through_writes_deletes_and_reaping() {

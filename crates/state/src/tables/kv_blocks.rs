@@ -4,7 +4,7 @@
 //! - A block starts at each entry or tombstone whose key [`is_boundary`], and ends at the next. The keys before the first
 //!   boundary are in no block.
 //! - A block's index is at least that of all its entries and tombstones. It exceeds them only by the index of a reaped
-//!   tombstone, which every prefix's index includes anyway.
+//!   tombstone of its own range.
 
 use std::ops::Bound;
 

@@ -15,6 +15,7 @@ pub(crate) mod coordinates;
 pub(crate) mod intentions;
 pub(crate) mod kv;
 mod kv_blocks;
+mod kv_reaped;
 pub(crate) mod lock_delays;
 pub(crate) mod nodes;
 pub(crate) mod peerings;

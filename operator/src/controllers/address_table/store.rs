@@ -52,6 +52,7 @@ struct Resolver {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Intention {
+    source_peer: Option<String>,
     source_name: String,
     destination_name: String,
     /// Absent or empty if it has L7 permissions.
@@ -133,7 +134,8 @@ impl<'a> Stored<'a> {
 
     /// Reads the source and the destination of each intention that names both and allows some calls.
     pub(super) async fn intentions(&self) -> Result<BTreeSet<(String, String)>, ServerError> {
-        let all: Vec<Intention> = self.servers.get("/v1/connect/intentions", &[]).await?;
+        let mut all: Vec<Intention> = self.servers.get("/v1/connect/intentions", &[]).await?;
+        all.retain(|intention| intention.source_peer.is_none());
         let allowing = all.into_iter().filter(|it| it.action.as_deref() != Some("deny") && it.source_name != WILDCARD);
         Ok(allowing.map(|it| (it.source_name.to_ascii_lowercase(), it.destination_name.to_ascii_lowercase())).collect())
     }

@@ -64,6 +64,7 @@ pub(super) struct Intentions(BTreeMap<(String, String), bool>);
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Intention {
+    source_peer: Option<String>,
     source_name: String,
     destination_name: String,
     /// Absent or empty if it has L7 permissions.
@@ -157,7 +158,8 @@ impl Survey {
         self.jwt_providers =
             providers.into_iter().filter_map(|it| Some((it["Name"].as_str()?.to_owned(), it))).collect();
         if has_gateways {
-            let all: Vec<Intention> = servers.get("/v1/connect/intentions", &[]).await?;
+            let mut all: Vec<Intention> = servers.get("/v1/connect/intentions", &[]).await?;
+            all.retain(|intention| intention.source_peer.is_none());
             let entry = |it: Intention| {
                 let names = (it.source_name.to_ascii_lowercase(), it.destination_name.to_ascii_lowercase());
                 (names, it.action.as_deref() != Some("deny"))

@@ -237,7 +237,7 @@ impl Issuers {
 
     pub(super) async fn store(&self, change: IssuerChange) -> Result<(), ApiError> {
         let change = Authorized::system(LeaderTask::Authority, ExtendedChange::Issuer(Box::new(change)));
-        let is_applied = self.writer.propose_extended(change).await?;
+        let is_applied = self.writer.propose_extended(self.features.request_id().await, change).await?;
         is_applied.then_some(()).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, "the issuer has just changed"))
     }
 

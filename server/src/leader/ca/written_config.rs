@@ -28,5 +28,5 @@ pub(crate) async fn store(
     }
 
     let change = Authorized::system(LeaderTask::Authority, ExtendedChange::WrittenCaConfig(config));
-    datacenter.writer.propose_extended(change).await.map(drop)
+    datacenter.writer.propose_extended(datacenter.features.request_id().await, change).await.map(drop)
 }

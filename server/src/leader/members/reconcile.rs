@@ -22,6 +22,7 @@ use lictor_types::{
 };
 use tokio::time::Instant;
 
+use super::returns::{Return, has_outdated_checks};
 use super::silence::LeaderState;
 use crate::cluster::LEADER_SILENT_AFTER;
 use crate::datacenter::ServerDatacenter;
@@ -73,6 +74,7 @@ struct Progress {
     settled: BTreeMap<NodeName, Settled>,
     /// The new pods, and until when each may register itself.
     waiting: BTreeMap<NodeName, Instant>,
+    returns: BTreeMap<NodeName, Return>,
 }
 
 /// Keeps the catalog's nodes in sync with the members while this server is the leader.
@@ -102,6 +104,7 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
         if is_review {
             progress.troubled.retain(|node, _| table.revisit(node));
             progress.waiting.retain(|node, _| table.revisit(node));
+            progress.returns.retain(|node, _| table.revisit(node));
         }
         let is_unsettled = |member: &Member| {
             let settled = progress.settled.get(&member.name);
@@ -149,10 +152,25 @@ async fn end_sessions(datacenter: &ServerDatacenter, ids: Vec<String>) {
 }
 
 impl Progress {
+    /// Whether `member` has returned, and may not have updated its checks yet.
+    fn awaits_sync(&mut self, datacenter: &ServerDatacenter, member: &Member) -> bool {
+        let store = datacenter.published.load();
+        if !has_outdated_checks(&store, member) {
+            self.returns.remove(&member.name);
+            return false;
+        }
+
+        let returned = self.returns.entry(member.name.clone()).or_insert_with(Return::new);
+        !returned.is_complete(store.index_of_node(&member.name), datacenter.members.is_connected(&member.name))
+    }
+
     /// Reconciles `members`, each of which comes with the time since it failed.
     async fn write(&mut self, datacenter: &ServerDatacenter, members: Vec<(Member, Duration)>) {
         let (now, mut due) = (Instant::now(), Vec::new());
         for (member, failed_for) in members {
+            if self.awaits_sync(datacenter, &member) {
+                continue;
+            }
             if self.troubled.get(&member.name).is_none_or(|trouble| now >= trouble.next) {
                 let is_late = self.waiting.get(&member.name).is_some_and(|until| now >= *until);
                 due.push((member, failed_for, !is_late));

@@ -424,7 +424,7 @@ async fn excessive_proposals_are_rejected() {
     let outcomes = join_all((0..100).map(|_| nodes[0].propose("x"))).await;
     assert!(outcomes.contains(&Err(ProposeError::Overloaded { limit: 4 })));
     assert!(outcomes.iter().any(Result::is_ok));
-    let large = "x".repeat(1 << 20);
+    let large = "x".repeat(Settings::default().entry_bytes);
     assert!(matches!(nodes[0].propose(&large).await, Err(ProposeError::TooLarge { .. })));
 }
 

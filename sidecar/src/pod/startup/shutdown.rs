@@ -49,7 +49,7 @@ impl Sidecar {
 
             let token = member.watcher.token();
             let limit = shared.leave_limit(deadline);
-            match member.forwarder.leave_within(&token, shared.settings.node.clone(), limit).await {
+            match member.forwarder.leave_as(&token, member.agent.identity.member(), Some(limit)).await {
                 Ok(()) => tracing::info!("left the datacenter"),
                 Err(error) => tracing::warn!(%error, "graceful leave failed"),
             }

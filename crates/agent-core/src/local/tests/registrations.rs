@@ -52,7 +52,7 @@ async fn concurrent_registrations_are_persisted_and_synced_in_batches() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_disk_rejects_registrations_and_changes_nothing() {
+async fn unwritable_disk_rejects_a_registration_and_persists_a_removal_later() {
     let fs = MemoryFs::new();
     let (local, _tasks) = start(Some(&fs), &[]);
     register(&local).await;
@@ -61,12 +61,13 @@ async fn full_disk_rejects_registrations_and_changes_nothing() {
     let refused = local.register_service(other.clone(), false, Credential::anonymous()).await.unwrap_err();
     assert!(refused.text.contains("persist the change in the data directory: no space left"), "{}", refused.text);
     let gone = local.deregister_service(&"web".parse().unwrap()).await;
-    assert!(gone.is_err() && local.services().len() == 1 && local.checks().len() == 1);
+    assert!(gone.unwrap_err().text.contains("a restart can undo it"));
+    assert!(local.services().is_empty() && local.checks().is_empty());
     fs.heal();
     local.register_service(other, false, Credential::anonymous()).await.unwrap();
     fs.crash(Crash::DropUnsynced);
     let (again, _tasks) = start(Some(&fs), &[]);
-    assert_eq!((again.services().len(), again.checks().len()), (2, 1));
+    assert_eq!((again.services().len(), again.checks().len()), (1, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -319,9 +320,13 @@ async fn registrations_that_come_together_stay_within_the_limit() {
         let service = ServiceDefinition::from_json(&json!({"Name": "web", "ID": format!("w{number}")})).unwrap();
         local.register_service(service, false, Credential::anonymous())
     };
-    let all = futures_util::future::join_all((0..SERVICES_MAX + 40).map(register)).await;
+    local.limit_services(Some(1000));
+    let all = futures_util::future::join_all((0..1040).map(register)).await;
     let refused = all.iter().filter(|registered| registered.is_err()).count();
-    assert_eq!((local.services().len(), refused), (SERVICES_MAX, 40));
+    assert_eq!((local.services().len(), refused), (1000, 40));
+
+    local.limit_services(Some(1));
+    register(0).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -346,4 +351,21 @@ async fn deeply_nested_registration_survives_a_restart_or_is_rejected() {
     tasks.cancel();
     let (restarted, _tasks) = start(Some(&fs), &[]);
     assert_eq!(restarted.services().values().map(|it| it.name.to_string()).collect::<Vec<_>>(), accepted);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_instance_from_the_api_with_another_address_belongs_to_another_machine() {
+    let (local, _tasks) = start(None, &[json!({"Name": "file", "Address": "192.0.2.1"})]);
+    let own = identity().address;
+
+    for (name, address, is_own) in [
+        ("web", "", true),
+        ("web", &own, true),
+        ("web", "::1", true),
+        ("file", "192.0.2.1", true),
+        ("web", "192.0.2.1", false),
+    ] {
+        let definition = ServiceDefinition::from_json(&json!({"Name": name, "Address": address})).unwrap();
+        assert_eq!(local.is_of_this_machine(&definition.to_node_service().unwrap()), is_own, "{name} at {address}");
+    }
 }

@@ -9,10 +9,12 @@
 //!   unread over HTTP/2: counting each once would cost every reader a lookup in a per-source table.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use lictor_types::ApiError;
 use lictor_types::error::ErrorKind;
+use tokio::time::{Instant, sleep};
 
 use super::{Source, UNDER_WAY};
 
@@ -23,6 +25,9 @@ const SOURCE_BYTES: usize = 128 * MIB;
 /// Process-wide limit. It is doubled for sources that hold nothing yet.
 const ALL_BYTES: usize = 4 * SOURCE_BYTES;
 const MIB: usize = 1024 * 1024;
+/// How long a streamed response waits for memory, and the interval of its attempts.
+const STREAM_WAIT_MAX: Duration = Duration::from_secs(60);
+const STREAM_POLL: Duration = Duration::from_millis(50);
 
 /// Bytes reserved by all sources.
 static ALL: AtomicUsize = AtomicUsize::new(0);
@@ -85,6 +90,26 @@ impl AsRef<[u8]> for Answer {
 pub fn hold(bytes: usize) -> Result<(), ApiError> {
     let held = UNDER_WAY.try_with(|it| it.source.hold(&ALL, bytes).map(|held| it.held.borrow_mut().push(held)));
     held.unwrap_or(Ok(()))
+}
+
+/// Reserves `bytes` for a streamed response until the result is dropped. Streams wait while their source holds half of
+/// its limit, so that they cause no rejection of its other requests.
+///
+/// # Errors
+/// As [`hold`], after that wait.
+#[doc(hidden)]
+pub async fn hold_for_stream(bytes: usize) -> Result<impl Send + 'static, ApiError> {
+    let Ok(source) = UNDER_WAY.try_with(|request| request.source.clone()) else { return Ok(None) };
+    super::give_back();
+
+    let deadline = Instant::now() + STREAM_WAIT_MAX;
+    let is_scarce =
+        || source.0.held.load(Ordering::Relaxed) >= SOURCE_BYTES / 2 || ALL.load(Ordering::Relaxed) >= ALL_BYTES / 2;
+    while is_scarce() && Instant::now() < deadline {
+        sleep(STREAM_POLL).await;
+    }
+
+    source.hold(&ALL, bytes).map(Some)
 }
 
 /// Wraps a response so that it counts against the budget until it is fully written and dropped.
