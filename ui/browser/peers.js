@@ -13,5 +13,9 @@ export function peerTests({ open, put, request }) {
     for (const text of ["pending", "Imported: none", "web → ledger: deny"]) await peer.getByText(text).waitFor();
     await request("DELETE", "peering/west");
     await peer.waitFor({ state: "detached" });
+
+    await (await open("intentions")).getByText("web of peer west → ledger").waitFor();
+    await put("catalog/register", { Node: "books", Address: "192.0.2.7", Service: { Service: "ledger" } });
+    await (await open("services/ledger")).getByText("web of peer west denied").waitFor();
   });
 }

@@ -84,6 +84,7 @@ export interface Entry {
 }
 
 export interface Intention {
+  SourcePeer?: string;
   SourceName: string;
   DestinationName: string;
   /** Absent where requests are looked at one by one. */

@@ -20,7 +20,8 @@ export function useConnections(dc: string, service: string): { connections?: Con
     if (!intentions.data || !proxies.data) return;
     const controller = new AbortController();
     const { signal } = controller;
-    const inputs = { dc, service, intentions: intentions.data, downstreamProxies: Object.keys(proxies.data), signal };
+    const local = intentions.data.filter((intention) => !intention.SourcePeer);
+    const inputs = { dc, service, intentions: local, downstreamProxies: Object.keys(proxies.data), signal };
     let timer: ReturnType<typeof setTimeout> | undefined;
     const load = async () => {
       if (!document.hidden) {

@@ -43,12 +43,12 @@ export function Intentions({ dc }: { dc: string }) {
         <Rows
           of={shown}
           row={(intention) => (
-            <button type="button" onClick={() => show(intention)}>
+            <button type="button" disabled={!!intention.SourcePeer} title={intention.SourcePeer && "Change it in the service-intentions config entry"} onClick={() => show(intention)}>
               <span class="name">
-                {shownName(intention.SourceName)} → {shownName(intention.DestinationName)}
+                {shownName(intention.SourceName)}{intention.SourcePeer && ` of peer ${intention.SourcePeer}`} → {shownName(intention.DestinationName)}
               </span>
               <span class="aside">{intention.Description}</span>
-              {[intention.SourceName, intention.DestinationName].some((name) => isMisspelt(name, services)) && <span class="verdict warning">matches no service</span>}
+              {!intention.SourcePeer && [intention.SourceName, intention.DestinationName].some((name) => isMisspelt(name, services)) && <span class="verdict warning">matches no service</span>}
               <span class="end">{intention.SourceName === AUDIT_SOURCE && intention.Action === "deny" ? <span class="verdict warning">audit mode</span> : verdict(intention)}</span>
             </button>
           )}

@@ -108,21 +108,29 @@ export const Checks = ({ of }: { of: Check[] }) => (
 function Callers({ dc, name }: { dc: string; name: string }) {
   const { data, problem } = useAnswer<Record<string, Intention[] | null>>(v1(dc, ["connect", "intentions", "match"], { by: "destination", name }));
   const intentions = (data?.[name] ?? []).filter((intention) => intention.SourceName !== AUDIT_SOURCE);
+  const peered = useAnswer<Intention[]>(v1(dc, ["connect", "intentions"], { filter: 'SourcePeer != ""' }));
+  const ofPeers = (peered.data ?? []).filter((intention) => [name, "*"].includes(intention.DestinationName));
+  const all = ofPeers.length > 0 ? "All local services" : "All services";
   const isAudited = data?.[name]?.some((intention) => intention.SourceName === AUDIT_SOURCE && intention.Action === "deny");
   return (
     <section>
       <h2>Intentions</h2>
       {isAudited && <p class="warning">Audit mode is on: calls that no intention names are let through and recorded.</p>}
-      <Problem of={problem} />
+      <Problem of={problem ?? peered.problem} />
       {data && (
         <ul class="plain">
+          {ofPeers.map((intention) => (
+            <li key={`${intention.SourcePeer} ${intention.SourceName} ${intention.DestinationName}`}>
+              <b>{intention.SourceName === "*" ? "All services" : intention.SourceName}</b> of peer {intention.SourcePeer} {verdict(intention)}
+            </li>
+          ))}
           {intentions.map((intention) => (
             <li key={`${intention.SourceName} ${intention.DestinationName}`}>
-              <b>{intention.SourceName === "*" ? "All services" : intention.SourceName}</b> {verdict(intention)}
+              <b>{intention.SourceName === "*" ? all : intention.SourceName}</b> {verdict(intention)}
               {intention.DestinationName === "*" && <span class="aside"> by a wildcard-destination intention</span>}
             </li>
           ))}
-          {!intentions.some((intention) => intention.SourceName === "*") && <Others dc={dc} name={name} stamp={data} who={intentions.length > 0 ? "All other services" : "All services"} />}
+          {!intentions.some((intention) => intention.SourceName === "*") && <Others dc={dc} name={name} stamp={data} who={intentions.length > 0 ? "All other services" : all} />}
         </ul>
       )}
       <Link dc={dc} to={{ name: "intentions" }}>
