@@ -32,6 +32,7 @@ mod membership;
 mod metrics;
 mod out_of_memory;
 mod overload;
+mod peer_intentions;
 mod peering;
 mod peers_file;
 mod power_cut;
@@ -40,10 +41,12 @@ mod primary;
 mod programs;
 mod proxies;
 mod recovery;
+mod registrations;
 mod relay;
 mod released_data;
 mod scaling;
 mod sign_on;
+mod sizes;
 mod snapshot;
 mod startup_errors;
 mod sync_error;
@@ -55,11 +58,28 @@ mod zones;
 
 use std::path::Path;
 
-use lictor_tests::Agent;
+use lictor_tests::http::{self, Response};
+use lictor_tests::process::START_LIMIT;
+use lictor_tests::{Agent, eventually};
 
 /// Creates a standalone server with its data under `directory` and the extra arguments `more`.
 fn server(directory: &Path, name: &str, address: &str, more: &[String]) -> Agent {
     let mut arguments = vec!["-server".to_owned(), format!("-data-dir={}", directory.join(name).display())];
     arguments.extend_from_slice(more);
     Agent::new(directory, name, address.to_owned(), &arguments)
+}
+
+/// Sends `request`, such as `GET /v1/kv/a`, to `agent` once that listens.
+async fn call(agent: &Agent, request: &str, body: &str) -> Response {
+    let address = format!("{}:8500", agent.address);
+    eventually("the agent listens", START_LIMIT, || tokio::net::TcpStream::connect(&address)).await;
+
+    http::send(&address, "", request, body).await.unwrap_or_else(|error| panic!("{request:.100}: {error}"))
+}
+
+/// Like [`call`], for a request that must succeed. Returns the body.
+async fn succeed(agent: &Agent, request: &str, body: &str) -> String {
+    let response = call(agent, request, body).await;
+    assert_eq!(response.status, 200, "{request:.100} at {}: {:.300}", agent.name, response.body);
+    response.body
 }

@@ -12,7 +12,14 @@ const LIMIT: Duration = Duration::from_secs(30);
 const DAY: f64 = 24.0 * 3600.0;
 
 /// Metrics that every agent exports.
-const EVERYWHERE: [&str; 19] = [
+const EVERYWHERE: [&str; 26] = [
+    "consul_api_http_count{method=\"GET\",path=\"v1_agent_metrics\"}",
+    "process_cpu_seconds_total",
+    "process_max_fds",
+    "process_open_fds",
+    "process_resident_memory_bytes",
+    "process_start_time_seconds",
+    "process_virtual_memory_bytes",
     "consul_acl_ResolveToken_count",
     "consul_acl_token_cache_hit",
     "consul_acl_token_cache_miss",
@@ -140,4 +147,9 @@ async fn agents_export_consul_dashboard_metrics() {
     assert!(at_the_client.value("consul_client_rpc").is_some_and(|calls| calls >= 3.0), "{}", at_the_client.0);
     assert!(at_the_client.value("consul_agent_tls_cert_expiry").is_some_and(|left| left > DAY / 2.0));
     assert_eq!(at_the_client.value("consul_client_rpc_exceeded"), Some(0.0));
+
+    // Netdata builds the names from these.
+    let (own, _) = client.get_json::<Value>("/v1/agent/self", &[]).await.expect("the agent's configuration");
+    let telemetry = &own["DebugConfig"]["Telemetry"];
+    assert!(telemetry["MetricsPrefix"] == "consul" && telemetry["PrometheusOpts"]["Expiration"] != "0s", "{telemetry}");
 }

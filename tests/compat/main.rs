@@ -19,6 +19,7 @@ mod script_config;
 mod script_queries;
 mod selections;
 mod transparent;
+mod twin;
 mod web_ui;
 
 use std::path::PathBuf;

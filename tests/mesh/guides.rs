@@ -121,3 +121,9 @@ fn traffic_and_tap() {
         guide.follow_steps();
     }
 }
+
+#[test]
+fn keys_and_locks() {
+    let dev = start(&[]);
+    open("keys-and-locks.md", &dev).follow_steps();
+}

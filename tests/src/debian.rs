@@ -72,6 +72,18 @@ pub const HAPROXY: Package = Package {
     ],
 };
 
+/// libfaketime, which shifts the clock of a process that preloads it.
+pub const FAKETIME: Package = Package {
+    name: "libfaketime",
+    suite: "bookworm",
+    program: if cfg!(target_arch = "aarch64") {
+        "usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1"
+    } else {
+        "usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
+    },
+    libraries: &[],
+};
+
 /// nginx 1.22.
 pub const NGINX: Package = Package { name: "nginx", suite: "bookworm", program: "usr/sbin/nginx", libraries: &[] };
 

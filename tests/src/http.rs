@@ -43,9 +43,13 @@ pub async fn send(address: &str, token: &str, request: &str, body: &str) -> io::
         // HTTP/1.0 has no chunked encoding.
         let message =
             format!("{request} HTTP/1.0\r\nHost: {address}\r\n{token}Content-Length: {}\r\n\r\n{body}", body.len());
-        stream.write_all(message.as_bytes()).await?;
+        let written = stream.write_all(message.as_bytes()).await;
         let mut response = Vec::new();
-        stream.read_to_end(&mut response).await?;
+        let read = stream.read_to_end(&mut response).await;
+        // A server rejects a large body without reading it, which resets the connection.
+        if response.split(|byte| *byte == b' ').nth(1) != Some(b"413") {
+            written.and(read)?;
+        }
         Ok::<_, io::Error>(String::from_utf8_lossy(&response).into_owned())
     };
     let response = tokio::time::timeout(REQUEST_LIMIT, exchange).await??;

@@ -9,3 +9,8 @@ pub fn is_full_run() -> bool {
 pub fn sized<T>(small: T, full: T) -> T {
     if is_full_run() { full } else { small }
 }
+
+/// The number in the environment variable `name`, if that is set.
+pub fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a number")))
+}

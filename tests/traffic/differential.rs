@@ -10,11 +10,11 @@ mod outcome;
 mod timing;
 
 use futures_util::future::join_all;
+use lictor_tests::size::setting;
 use lictor_tests::sized;
 
 use crate::pair::Pair;
 use crate::servers::{DIRECT_SOURCE, Family, Server};
-use crate::setting;
 use grammar::{FIRST_PLAIN_SEED, Grammar};
 use outcome::{Allowed, Outcome};
 

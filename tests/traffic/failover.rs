@@ -17,10 +17,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use lictor_tests::process::START_LIMIT;
+use lictor_tests::size::setting;
 use lictor_tests::{sized, skipped, tools};
 use tokio::time::Instant;
 
-use crate::setting;
 use calls::{Call, Calls};
 use clusters::Clusters;
 use faults::Scenario;

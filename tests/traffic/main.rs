@@ -9,8 +9,3 @@ mod servers;
 mod small_frames;
 mod soak;
 mod twin;
-
-/// Returns the number in the environment variable `name`, if it is set.
-fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a number")))
-}

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lictor_runtime::{SeededRng, shuffle};
 use lictor_tests::cgroup::Cgroup;
+use lictor_tests::size::setting;
 use lictor_tests::{eventually, sized, skipped};
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -19,7 +20,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, timeout, t
 
 use crate::pair::Pair;
 use crate::process::Process;
-use crate::setting;
 use abuse::Abuse;
 pub(crate) use application::{Application, messages};
 pub(crate) use client::{Call, Client};

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use lictor_tests::process::START_LIMIT;
 use lictor_tests::released::V0_5_0;
+use lictor_tests::size::setting;
 use lictor_tests::skip::test_not_run;
 use lictor_tests::{eventually, sized, tools};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::sleep;
 
 use crate::process::{Process, free_address};
-use crate::setting;
 use link::{Link, Shape};
 use mesh::{MEMORY_LIMIT_MIB, Mesh};
 use scenario::{Load, Path, Program, Scenario};

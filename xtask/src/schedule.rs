@@ -23,6 +23,7 @@ const ALONE: &[&str] = &[
     "pressure::",
     "recovery::",
     "scaling::",
+    "sizes::",
     "sync_error::",
     "upgrade::",
     "zones::",
