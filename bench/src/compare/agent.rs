@@ -15,7 +15,7 @@ use crate::kind::{AGENT_CHECKS, Kind};
 use crate::load::{self, Load};
 
 /// The systems that have client agents.
-const SYSTEMS: [System; 2] = [System::Ours, System::Consul];
+pub(super) const SYSTEMS: [System; 2] = [System::Ours, System::Consul];
 const CONNECTIONS: usize = 32;
 const WARM_UP: Duration = Duration::from_millis(500);
 /// Time for startup work to finish.
@@ -24,9 +24,9 @@ const SETTLE: Duration = Duration::from_secs(8);
 const REST: Duration = Duration::from_secs(20);
 
 /// A client agent and its servers.
-struct Deployment {
-    agent: Process,
-    group: Group,
+pub(super) struct Deployment {
+    pub(super) agent: Process,
+    pub(super) group: Group,
 }
 
 /// Measures the selected rows of this setting.
@@ -38,7 +38,8 @@ pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
     let mut all = Vec::new();
     for system in SYSTEMS.into_iter().filter(|system| plan.systems.contains(system)) {
         comparison.say(&format!("starting three servers and a client agent of {}", system.name()));
-        let deployment = start(comparison, system)?;
+        let group = comparison.start(system)?;
+        let deployment = start(comparison, group)?;
         load::fill(Protocol::Http, &deployment.agent.http(), Kind::AgentInstance, AGENT_CHECKS, 4)?;
         all.push(deployment);
     }
@@ -69,11 +70,11 @@ pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn start(comparison: &mut Comparison<'_>, system: System) -> anyhow::Result<Deployment> {
-    let group = comparison.start(system)?;
+/// Starts a client agent for the latest `group`.
+pub(super) fn start(comparison: &Comparison<'_>, group: Group) -> anyhow::Result<Deployment> {
     // The group's servers use the next three addresses.
     let address = agents::address(comparison.groups * 4);
-    let directory = comparison.base.join(format!("{}-agent", system.name()));
+    let directory = comparison.base.join(format!("agent-{}", comparison.groups));
     std::fs::create_dir_all(&directory)?;
     let mut arguments = agents::agent("client", &address, &directory);
     let limit = "-hcl=limits { http_max_conns_per_client = 1000 }";

@@ -16,6 +16,7 @@ mod agent;
 mod cluster;
 pub(crate) mod dns;
 mod failover;
+mod listing;
 mod mesh;
 mod results;
 mod rows;
@@ -176,7 +177,8 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         .map(|()| mesh::run(&mut comparison))
         .and_then(|()| failover::run(&mut comparison))
         .and_then(|()| single::run(&mut comparison))
-        .and_then(|()| agent::run(&mut comparison));
+        .and_then(|()| agent::run(&mut comparison))
+        .and_then(|()| listing::run(&mut comparison));
     let Comparison { results, begun, .. } = comparison;
     let after = disk::sync_time(directory.path())?;
     println!(

@@ -67,6 +67,8 @@ pub(crate) enum Setting {
     Single,
     /// A client agent with three servers behind it.
     Agent,
+    /// A client agent, and one server with a million keys.
+    Listing,
     /// Three fresh servers under the load of a large mesh.
     Mesh,
 }
@@ -85,7 +87,7 @@ const fn row(name: &'static str, title: &'static str, unit: Unit, target: Target
     Row { name, title, unit, target, setting }
 }
 
-use Setting::{Agent, Cluster, Failover, Mesh, Single};
+use Setting::{Agent, Cluster, Failover, Listing, Mesh, Single};
 use Unit::{Kilobytes, Megabytes, Millis, PerSecond, Percent, Seconds};
 
 /// All rows, in table order.
@@ -153,6 +155,21 @@ pub(crate) const ROWS: &[Row] = &[
     row("agent-rest", "idle CPU of the same agent, share of one core", Percent, Target::AtMost(0.5), Agent),
     row("agent-register", "registration at a client agent, 32 connections", PerSecond, Target::Consul(10.0), Agent),
     row("agent-ttl", "pass of a TTL check at a client agent, 32 connections", PerSecond, Target::Consul(10.0), Agent),
+    row("listing-time", "a million keys through a client agent: time", Seconds, Target::None, Listing),
+    row(
+        "listing-server",
+        "a million keys through a client agent: further memory of the server",
+        Megabytes,
+        Target::AtMost(64.0),
+        Listing,
+    ),
+    row(
+        "listing-agent",
+        "a million keys through a client agent: further memory of the agent",
+        Megabytes,
+        Target::AtMost(64.0),
+        Listing,
+    ),
 ];
 
 /// The row of this name.

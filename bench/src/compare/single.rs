@@ -48,7 +48,7 @@ pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
 
 impl Comparison<'_> {
     /// Starts one server and returns the time from exec to its first write.
-    fn start_one(&mut self, system: System) -> anyhow::Result<(Group, Duration)> {
+    pub(super) fn start_one(&mut self, system: System) -> anyhow::Result<(Group, Duration)> {
         self.groups += 1;
         let begun = Instant::now();
         let group = Group::launch(self.binaries, system, self.base, self.groups, 1)?;
