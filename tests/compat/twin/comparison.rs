@@ -41,6 +41,8 @@ fn differences(path: &str, theirs: &Value, ours: &Value) -> Vec<String> {
         (Value::Array(theirs), Value::Array(ours)) if theirs.len() == ours.len() => {
             theirs.iter().zip(ours).flat_map(|(value, own)| differences(&format!("{path}[]"), value, own)).collect()
         }
+        // Released operators need a list from `/v1/catalog/node-services`.
+        (Value::Null, Value::Array(ours)) if path == ".Services" && ours.is_empty() => Vec::new(),
         _ if theirs == ours => Vec::new(),
         _ => vec![format!("{path}: {:.300} and {:.300}", theirs.to_string(), ours.to_string())],
     }
