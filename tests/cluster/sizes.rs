@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
+use lictor_tests::relay::Wires;
 use lictor_tests::{Agent, TestCluster, eventually, holds, sized, tools};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -63,6 +64,26 @@ async fn each_size_works_at_its_documented_maximum() {
             }
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn largest_value_is_replicated_over_a_slow_link() {
+    let [addresses, advertised] = [(); 2].map(|()| [next_address(), next_address(), next_address()]);
+    let wires = Wires::lay(&advertised, &addresses).await;
+    let limit = format!("-hcl=limits {{ kv_max_value_size = {} }}", 8 * MIB);
+    let cluster = TestCluster::start_behind(&addresses, &advertised, &[limit]).await;
+    let leader = &cluster.servers[cluster.leader().await];
+
+    // The transfer takes longer than a write may wait, so its outcome is unknown.
+    wires.throttle(1_000_000);
+    call(leader, "PUT /v1/kv/large", &"v".repeat(8 * MIB)).await;
+
+    eventually("a later write succeeds", 2 * START_LIMIT, async || {
+        let response = call(leader, "PUT /v1/kv/small", "v").await;
+        if response.status == 200 { Ok(()) } else { Err(response.body) }
+    })
+    .await;
+    assert_eq!(succeed(leader, "GET /v1/kv/large?raw", "").await.len(), 8 * MIB);
 }
 
 fn run_cli(agent: &Agent, arguments: &[&str]) -> String {

@@ -29,6 +29,8 @@ const DAMAGED_ONE_IN: u64 = 8;
 struct Trouble {
     cut: BTreeSet<(usize, usize)>,
     damaged: BTreeSet<(usize, usize)>,
+    /// The limit of each connection, on all links.
+    bytes_per_second: Option<u32>,
 }
 
 impl Trouble {
@@ -86,6 +88,12 @@ impl Wires {
         self.trouble.send_modify(|trouble| {
             trouble.damaged.insert((from, to));
         });
+    }
+
+    /// Limits the rate of every connection.
+    #[doc(hidden)]
+    pub fn throttle(&self, bytes_per_second: u32) {
+        self.trouble.send_modify(|trouble| trouble.bytes_per_second = Some(bytes_per_second));
     }
 
     /// Repairs all links.
@@ -185,6 +193,10 @@ async fn pump(
         let is_damaged = trouble.borrow().damaged.contains(&way);
         if is_damaged && damage.0.strike(&mut buffer[..read]) && !damage.1.swap(true, Ordering::Relaxed) {
             damage.0.connections.fetch_add(1, Ordering::Relaxed);
+        }
+        let rate = trouble.borrow().bytes_per_second;
+        if let Some(rate) = rate {
+            tokio::time::sleep(Duration::from_secs(read as u64) / rate).await;
         }
         if to.write_all(&buffer[..read]).await.is_err() {
             return;

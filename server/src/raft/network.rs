@@ -11,7 +11,7 @@
 pub(super) mod appends;
 mod followers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -76,8 +76,8 @@ struct Connection {
     address: String,
     outgoing: mpsc::Sender<Bytes>,
     incoming: mpsc::Receiver<Bytes>,
-    /// Replies that have not come yet.
-    owed: usize,
+    /// The sizes of the requests whose replies have not come yet.
+    owed: VecDeque<usize>,
     broken: bool,
     tasks: Tasks,
 }
@@ -90,7 +90,7 @@ impl Drop for Connection {
 
 impl Connection {
     fn usable(&self) -> bool {
-        !self.broken && !self.outgoing.is_closed() && !self.incoming.is_closed() && self.owed <= OWED_LIMIT
+        !self.broken && !self.outgoing.is_closed() && !self.incoming.is_closed() && self.owed.len() <= OWED_LIMIT
     }
 
     async fn send(&mut self, request: &Request<'_>) -> Result<(), RpcError> {
@@ -98,9 +98,11 @@ impl Connection {
         if frame.len() > wire::FRAME_LIMIT {
             return Err(unreachable(format!("a message of {} bytes exceeds the frame limit", frame.len())));
         }
+
+        let size = frame.len();
         match self.outgoing.send(frame.into()).await {
             Ok(()) => {
-                self.owed += 1;
+                self.owed.push_back(size);
                 Ok(())
             }
             Err(_) => {
@@ -117,8 +119,8 @@ impl Connection {
                 self.broken = true;
                 return Err(broken("the stream ended"));
             };
-            let abandoned = self.owed > inflight;
-            self.owed = self.owed.saturating_sub(1);
+            let abandoned = self.owed.len() > inflight;
+            self.owed.pop_front();
             match codec::decode("reply", &frame) {
                 Ok(Reply::Refused(why)) => {
                     self.broken = true;
@@ -305,7 +307,7 @@ impl Links {
             }
         });
         let mut connection =
-            Connection { address: address.to_owned(), outgoing, incoming, owed: 0, broken: false, tasks };
+            Connection { address: address.to_owned(), outgoing, incoming, owed: VecDeque::new(), broken: false, tasks };
         let hello = Request::Hello {
             version: wire::VERSION,
             from: self.own.0.into(),
@@ -314,7 +316,7 @@ impl Links {
         };
         connection.send(&hello).await?;
         // The peer replies to a hello only to reject it.
-        connection.owed = 0;
+        connection.owed.clear();
         Ok(connection)
     }
 

@@ -14,13 +14,16 @@ use openraft::base::BoxStream;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Connection, PeerClient, RpcError, broken, unreachable};
+use super::{PeerClient, RpcError, broken, unreachable};
 use crate::raft::types::{LogId, Types, Vote};
 use crate::raft::wire::{PIPELINE, Reply};
 
 /// How long a commit notification waits to piggyback on the next entry. A message costs the same with or without an
 /// entry.
 pub(in crate::raft) const COMMIT_DELAY: Duration = Duration::from_millis(2);
+
+/// The slowest link over which a large entry is replicated: 1 Mbit/s.
+const SLOWEST_BYTES_PER_SECOND: usize = 128 * 1024;
 
 /// Sends Raft's requests and returns the stream of results.
 pub(super) fn replies<'s>(
@@ -43,10 +46,27 @@ async fn held_no_longer(until: Option<Instant>) {
     }
 }
 
-async fn receive(connection: &mut Option<Connection>, inflight: usize) -> Result<Reply, RpcError> {
-    match connection {
-        Some(connection) => connection.receive(inflight).await,
-        None => Err(broken("the stream ended")),
+/// Waits for the reply to the oldest of the `inflight` requests.
+///
+/// A request that times out is sent again from its start, and no later entry can pass it. So a follower that responds
+/// to heartbeats also gets the time that a slow link needs.
+async fn receive(client: &mut PeerClient, inflight: usize) -> Result<Reply, RpcError> {
+    let connection = client.connection.as_mut().ok_or_else(|| broken("the stream ended"))?;
+    let limit = client.links.timeouts.rpc();
+    let mut waited = Duration::ZERO;
+
+    loop {
+        if let Ok(reply) = timeout(limit, connection.receive(inflight)).await {
+            return reply;
+        }
+
+        let bytes: usize = connection.owed.iter().rev().skip(inflight - 1).sum();
+        let transfer = Duration::from_secs((bytes / SLOWEST_BYTES_PER_SECOND) as u64);
+        let is_silent = client.links.followers.silence(client.target).is_none_or(|silence| silence >= limit);
+        if is_silent || waited >= transfer {
+            return Err(broken("the follower did not respond in time"));
+        }
+        waited += limit;
     }
 }
 
@@ -102,11 +122,9 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
             let deadline = self.client.links.timeouts.rpc();
             let due = tokio::select! {
                 biased;
-                reply = timeout(deadline, receive(&mut self.client.connection, self.inflight.len())),
-                    if !self.inflight.is_empty() =>
-                {
+                reply = receive(self.client, self.inflight.len()), if !self.inflight.is_empty() => {
                     let sent = self.inflight.pop_front().unwrap_or_default();
-                    let result = self.take(sent, reply.unwrap_or_else(|_| Err(broken("the follower did not respond in time"))));
+                    let result = self.take(sent, reply);
                     match result.map(|result| sent.reported(result)).transpose() {
                         None => continue,
                         reported => return reported,
