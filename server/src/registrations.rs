@@ -5,6 +5,7 @@
 //! Invariants
 //! - The holder authorizes the call, with the caller's token.
 //! - No call reaches an instance of the holder's own machine, because each machine may have one with that ID.
+//! - For the same reason, no call from this server's own machine is passed on.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use lictor_agent_core::local::{Local, unknown_check, unknown_service};
 use lictor_rpc::extension::{self, ExtendedCommand, ExtendedOutcome, ExtendedResponse, RegistrationChange};
 use lictor_rpc::forward::RpcPool;
+use lictor_rpc::origin;
 use lictor_state::published::Published;
 use lictor_types::gateway::KIND_MESH_GATEWAY;
 use lictor_types::{ApiError, CheckId, Credential, Index, NodeName, Requirement, Resource, ServiceId};
@@ -51,6 +53,13 @@ impl Registrations {
     /// # Errors
     /// 404 unless exactly one other server has its ID in the catalog.
     pub(crate) async fn forward(&self, credential: &Credential, change: RegistrationChange) -> ExtendedResponse {
+        if let Some(caller) = origin::current().address
+            && let Some(local) = self.local.get().and_then(Weak::upgrade)
+            && local.is_own_address(&caller.to_string())
+        {
+            return Err(ApiError::not_found("the caller's own agent does not hold this ID"));
+        }
+
         let mut holders = self.holders(&change);
         // This server may not have applied the registration yet.
         if holders.is_empty() && self.cluster.catch_up(Index(u64::MAX)).await.is_ok() {

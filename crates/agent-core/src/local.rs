@@ -45,11 +45,11 @@ mod tests;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use lictor_config::{CheckSettings, Config, TlsFiles};
+use lictor_config::{CheckSettings, Config, Host, TlsFiles};
 use lictor_rpc::SharedDatacenter;
 use lictor_runtime::{Rng, Tasks};
 use lictor_types::{ApiError, CheckId, Credential, HealthCheck, Locality, NodeService, ServiceId};
@@ -174,14 +174,29 @@ impl Local {
     /// Whether an instance is defined or runs on this machine, so that its ID means another instance elsewhere.
     #[doc(hidden)]
     pub fn is_of_this_machine(&self, service: &NodeService) -> bool {
-        let is_loopback =
-            |address: &str| address == "localhost" || address.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let runs_here =
-            ["", &self.identity.address].contains(&service.address.as_str()) || is_loopback(&service.address);
+        self.is_own_address(&service.address)
+            || service.id.as_ref().is_some_and(|id| self.files.lock().services.contains_key(id))
+    }
+
+    /// Whether an IP address or a host name stands for this machine. An empty one does.
+    #[doc(hidden)]
+    pub fn is_own_address(&self, address: &str) -> bool {
+        static HOST: LazyLock<Host> = LazyLock::new(Host::of_this_machine);
+        let identity = &self.identity;
 
         // Agents on loopback all share one machine.
-        (runs_here && !is_loopback(&self.identity.address))
-            || service.id.as_ref().is_some_and(|id| self.files.lock().services.contains_key(id))
+        if identity.address.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
+            return false;
+        }
+        if identity.tagged_addresses.values().chain([&identity.address]).any(|own| own == address) {
+            return true;
+        }
+        if let Ok(ip) = address.parse::<IpAddr>() {
+            return ip.is_loopback() || ip.is_unspecified() || HOST.addresses.iter().any(|own| own.address == ip);
+        }
+
+        let first_label = |name: &str| name.split('.').next().map(str::to_ascii_lowercase);
+        ["", "localhost", identity.node_name.as_str(), &HOST.name].map(first_label).contains(&first_label(address))
     }
 
     /// Applies `limits.max_services`.

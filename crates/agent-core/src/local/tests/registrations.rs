@@ -362,6 +362,8 @@ async fn only_an_instance_from_the_api_with_another_address_belongs_to_another_m
         ("web", "", true),
         ("web", &own, true),
         ("web", "::1", true),
+        ("web", &format!("{}.example", local.identity.node_name), true),
+        ("web", "other.example", false),
         ("file", "192.0.2.1", true),
         ("web", "192.0.2.1", false),
     ] {
