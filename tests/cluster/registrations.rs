@@ -57,6 +57,39 @@ async fn full_disk_leaves_no_dead_instance_passing_also_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn results_survive_a_restart_once_the_disk_has_room_again() {
+    let mut cluster = TestCluster::start(1).await;
+    cluster.client.kill();
+    let data = cluster.directory.path().join("c1");
+    let disk = match Disk::under(&data, 4 << 20) {
+        Ok(disk) => disk,
+        Err(reason) => return skipped("a full disk", &reason),
+    };
+    let agent = &mut cluster.client;
+    agent.start();
+    register(agent, "web", "1h").await;
+
+    disk.fill();
+    // It does not fit into the journal's last page.
+    let output = "o".repeat(4000);
+    succeed(agent, &format!("PUT /v1/agent/check/warn/service:web?note={output}"), "").await;
+    disk.free();
+
+    eventually("the result is persisted", START_LIMIT, async || {
+        let journal = std::fs::read_to_string(data.join("registrations.journal")).map_err(|error| error.to_string())?;
+        if journal.contains(&output) { Ok(()) } else { Err(journal) }
+    })
+    .await;
+    // It is queued behind that write.
+    register(agent, "later", "1h").await;
+
+    agent.kill();
+    agent.start();
+    assert_eq!(call(agent, "GET /v1/agent/health/service/id/web?format=text", "").await.body, "warning");
+    agent.kill();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn insecure_agent_registers_again_at_servers_that_started_empty() {
     let mut cluster = TestCluster::start_with(1, &["-insecure".into()]).await;
     register(&cluster.client, "web", "1h").await;

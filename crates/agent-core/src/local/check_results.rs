@@ -51,31 +51,46 @@ impl Local {
             self.note_change();
         }
         if status_changed {
-            self.keep_status(id, status, output).await;
+            self.keep_status(id).await;
         }
         status_changed
     }
 
-    /// Persists a new status: with the definition for an API check, or alone for a TTL check from a file. Other checks
-    /// from files simply run again after a restart.
-    async fn keep_status(&self, id: &CheckId, status: CheckStatus, output: &str) {
-        let Some(store) = &self.store else { return };
-        let (check, output) = (id.clone(), output.to_owned());
+    /// Persists a check's status: with the definition for an API check, or alone for a TTL check from a file. Other
+    /// checks from files simply run again after a restart. Returns whether that succeeded.
+    async fn keep_status(&self, id: &CheckId) -> bool {
+        let Some(store) = &self.store else { return true };
+        let check = id.clone();
         let plan = move |local: &Arc<Self>| {
+            let state = local.state.lock();
             // The check may have been removed while this change was queued.
-            let entry = local.state.lock().checks.get(&check).map(|it| (it.is_persisted, it.definition.clone()));
-            let record = match entry {
-                Some((true, definition)) => Record::Check(Box::new(PersistedCheck { definition, status, output })),
-                Some((false, definition)) if definition.kind() == "ttl" => {
-                    Record::Status(PersistedStatus { check: check.to_string(), status, output })
-                }
-                _ => return Ok(Plan::nothing()),
+            let Some(entry) = state.checks.get(&check) else { return Ok(Plan::nothing()) };
+
+            let (status, output) = (entry.check.status, entry.check.output.clone());
+            let record = if entry.is_persisted {
+                Record::Check(Box::new(PersistedCheck { definition: entry.definition.clone(), status, output }))
+            } else if entry.definition.kind() == "ttl" {
+                Record::Status(PersistedStatus { check: check.to_string(), status, output })
+            } else {
+                return Ok(Plan::nothing());
             };
             Ok(Plan::new(vec![record], |_| Ok(())))
         };
-        if let Err(error) = self.change([Concern::Check(id.to_string())], plan).await {
+
+        let result = self.change([Concern::Check(id.to_string())], plan).await;
+        if let Err(error) = &result {
             tracing::warn!(check = %id, %error, "failed to persist check status");
             store.distrust_statuses();
+        }
+        result.is_ok()
+    }
+
+    /// Persists the status of every check, up to the first error.
+    pub(super) async fn keep_all_statuses(&self) {
+        for id in self.checks().keys() {
+            if !self.keep_status(id).await {
+                return;
+            }
         }
     }
 

@@ -271,6 +271,17 @@ impl JournalStore {
         let _ = self.fs.open(&self.directory.join(STOPPED), Open::Existing).and_then(|file| file.set_len(0));
     }
 
+    /// Ends [`Self::distrust_statuses`], unless a removal is still unwritten. If it returns true, the caller must persist
+    /// every status before the next heartbeat.
+    pub(super) fn take_lost_status(&self) -> bool {
+        if !self.has_lost_status.load(Ordering::Relaxed) {
+            return false;
+        }
+
+        let Some(journal) = self.journal.try_lock() else { return false };
+        journal.unwritten.is_empty() && self.has_lost_status.swap(false, Ordering::Relaxed)
+    }
+
     /// Compacts the journal.
     fn rewrite(&self, journal: &mut Journal) -> io::Result<Arc<dyn File>> {
         let mut bytes = Vec::new();

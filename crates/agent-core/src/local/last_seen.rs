@@ -37,6 +37,10 @@ pub(super) async fn note(local: Arc<Local>, store: JournalStore, clock: Arc<dyn 
     let mut changes = local.changed();
     let has_checks = || !local.state.lock().checks.is_empty();
     while !local.tasks.is_stopping() {
+        if store.take_lost_status() {
+            local.keep_all_statuses().await;
+        }
+
         let is_watched = has_checks();
         if is_watched && let Err(error) = store.note_alive(clock.unix_millis()) {
             tracing::debug!(%error, "failed to record the heartbeat; downtime will be unknown after a crash");
