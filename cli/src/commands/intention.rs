@@ -420,6 +420,7 @@ async fn matching(api: &Api, flags: &MatchFlags) -> Result<Output, Failure> {
                 matched.push(intention);
             }
         }
+        matched.sort_by_key(|intention| std::cmp::Reverse(intention["Precedence"].as_u64()));
     }
 
     if flags.view.format == Format::Json {

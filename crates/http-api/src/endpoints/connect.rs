@@ -299,6 +299,12 @@ fn missing(name: &str) -> ApiError {
 
 /// Extracts the name from `[[partition/]namespace/]name`. Partition and namespace must be `default`.
 pub(crate) fn service_name(text: &str) -> Result<String, ApiError> {
+    if text.starts_with("peer:") && text.contains('/') {
+        return Err(ApiError::bad_request(format!(
+            "{text:?} is a service of a peer: read or change its intention in the destination's service-intentions config entry"
+        )));
+    }
+
     let mut parts = text.rsplit('/');
     let name = parts.next().unwrap_or_default();
     let scope: Vec<_> = parts.collect();
