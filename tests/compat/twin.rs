@@ -131,8 +131,8 @@ impl Twins {
         let [theirs, ours] = self.send(agent, &request, "").await;
 
         if let Some([their_last, our_last]) = self.views.remove(&request) {
-            // An empty result has the index of its table in both.
-            let is_empty = theirs.body.len() <= "null".len();
+            // An empty result has the index of its table in both. For an unknown node, that of 1.8.7 falls, and ours may not.
+            let is_empty = theirs.body.len() <= "null".len() || theirs.body.starts_with(r#"{"Node":null"#);
             if !is_empty
                 && index(&theirs) == index(&their_last)
                 && index(&ours) != index(&our_last)
