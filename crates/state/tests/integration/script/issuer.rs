@@ -3,7 +3,7 @@
 use lictor_state::{ExtendedChange, ExtendedEnvelope, Store};
 use lictor_types::command::Effect;
 use lictor_types::issuer::{Issuer, IssuerChange, IssuerRequest};
-use lictor_types::{Index, Timestamp, encoding};
+use lictor_types::{Index, RequestId, Timestamp, encoding};
 use minicbor::bytes::ByteVec;
 
 pub(super) fn write() -> (Vec<ByteVec>, Store) {
@@ -23,8 +23,18 @@ pub(super) fn write_ca_config() -> (Vec<ByteVec>, Store) {
     applied(ExtendedChange::WrittenCaConfig(Some(r#"{"LeafCertTTL":"72h0m0s"}"#.into())))
 }
 
+pub(super) fn write_with_request_id() -> (Vec<ByteVec>, Store) {
+    applied_once(ExtendedChange::WrittenCaConfig(Some("{}".into())), Some([7; 16]))
+}
+
 fn applied(change: ExtendedChange) -> (Vec<ByteVec>, Store) {
-    let envelope = ExtendedEnvelope::new(change, Timestamp(1), Timestamp(1));
+    applied_once(change, None)
+}
+
+fn applied_once(change: ExtendedChange, request_id: Option<RequestId>) -> (Vec<ByteVec>, Store) {
+    let mut envelope = ExtendedEnvelope::new(change, Timestamp(1), Timestamp(1));
+    envelope.request_id = request_id;
+
     let mut store = Store::new();
     assert_eq!(store.apply_extended(&envelope).outcome.effect, Effect::Applied);
     (vec![encoding::encode(&envelope).into()], store)

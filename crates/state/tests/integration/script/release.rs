@@ -24,7 +24,7 @@ type Written = (Vec<ByteVec>, Store);
 type Folder = (&'static str, fn() -> Written);
 
 /// All golden folders.
-const FOLDERS: [Folder; 8] = [
+const FOLDERS: [Folder; 10] = [
     ("release-0.1.0", write),
     ("release-0.1.0-access", write_access),
     ("service-release", write_service_release),
@@ -33,7 +33,12 @@ const FOLDERS: [Folder; 8] = [
     ("history", super::history::write),
     ("history-details", super::history::write_details),
     ("written-ca-config", super::issuer::write_ca_config),
+    ("extended-reply", super::issuer::write_with_request_id),
+    (REAPED_PREFIXES, write_reaped_prefixes),
 ];
+
+/// Its log starts after the servers have turned that feature on.
+const REAPED_PREFIXES: &str = "reaped-prefixes";
 
 /// An upper bound on command and section numbers.
 const NUMBERS: u32 = 1_000;
@@ -219,10 +224,27 @@ fn write_service_release() -> Written {
     written(runner, &output)
 }
 
+fn write_reaped_prefixes() -> Written {
+    let mut runner = Runner::default();
+    runner.published.replace(initial_store(REAPED_PREFIXES));
+
+    let script = "time 1767225600\nset app/kept 1\nset app/gone 1\ndelete app/gone\ntime 1767229200\nset other 1";
+    let output = lines(&mut runner, script);
+    written(runner, &output)
+}
+
+fn initial_store(folder: &str) -> Store {
+    let mut store = Store::new();
+    if folder == REAPED_PREFIXES {
+        store.begin_reaped_prefixes();
+    }
+    store
+}
+
 #[test]
 fn logs_of_release_0_1_0_replay_to_their_snapshots() {
     for (folder, _) in FOLDERS {
-        let mut store = Store::new();
+        let mut store = initial_store(folder);
         for entry in read_log(folder) {
             match encoding::decode(&entry) {
                 Ok(envelope) => store.apply_stamped(&envelope, encoding::decode_extra(&entry)),
