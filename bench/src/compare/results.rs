@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::json;
 
 use crate::agents::Memory;
-use crate::compare::rows::{ROWS, Row, Unit};
+use crate::compare::rows::{ROWS, Row, Target, Unit};
 use crate::compare::systems::System;
 use crate::load::Outcome;
 use crate::ratio::{Better, Ratio, rounded};
@@ -129,7 +129,8 @@ impl Results {
     fn line(&self, row: &'static Row) -> String {
         let [ours, consul, etcd] = System::ALL.map(|system| self.result(row.name, system));
         let shown = |system: System, value: Option<f64>| value.map_or("–".into(), |it| self.cell(row, system, it));
-        let met = match row.target.met(ours, consul, |other| {
+        let peer = if matches!(row.target, Target::ShareOfEtcd(_)) { etcd } else { consul };
+        let met = match row.target.met(ours, peer, |other| {
             ROWS.iter().find(|it| it.name == other).and_then(|it| self.result(it.name, System::Ours))
         }) {
             Some(true) => "met",

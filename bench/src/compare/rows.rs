@@ -46,6 +46,8 @@ pub(crate) enum Target {
     Consul(f64),
     /// At most this share of Consul's.
     ShareOfConsul(f64),
+    /// At most this share of etcd's.
+    ShareOfEtcd(f64),
     /// At least this share of Lictor's result in another row.
     ShareOfOwn(f64, &'static str),
     /// At most this multiple of Lictor's result in another row.
@@ -115,7 +117,7 @@ pub(crate) const ROWS: &[Row] = &[
     row("health-100", "health read of 100 instances, 16 connections", PerSecond, Target::Consul(10.0), Cluster),
     row("health-1000", "health read of 1,000 instances, 16 connections", PerSecond, Target::Consul(20.0), Cluster),
     row("register", "catalog registration, 64 connections", PerSecond, Target::Consul(6.0), Cluster),
-    row("watchers", "5,000 watchers of one key: write to last response", Millis, Target::ShareOfConsul(0.5), Cluster),
+    row("watchers", "5,000 watchers of one key: write to last response", Millis, Target::ShareOfEtcd(0.5), Cluster),
     row(
         "health-watchers-1000",
         "1,000 watchers of a service's health: write to last response",
@@ -190,6 +192,7 @@ impl Target {
             Self::None => "–".into(),
             Self::Consul(times) => format!("≥ {times}x Consul"),
             Self::ShareOfConsul(share) => format!("≤ {share} of Consul's"),
+            Self::ShareOfEtcd(share) => format!("≤ {share} of etcd's"),
             Self::ShareOfOwn(share, row) => format!("≥ {share} of our own {row}"),
             Self::TimesOwn(times, row) => format!("≤ {times}x our own {row}"),
             Self::AtLeast(least) => format!("≥ {}", unit.show(least)),
@@ -198,12 +201,12 @@ impl Target {
     }
 
     /// Whether the target is met. `None` if there is no target or a result is missing.
-    pub(crate) fn met(self, ours: Option<f64>, consul: Option<f64>, own: impl Fn(&str) -> Option<f64>) -> Option<bool> {
+    pub(crate) fn met(self, ours: Option<f64>, peer: Option<f64>, own: impl Fn(&str) -> Option<f64>) -> Option<bool> {
         let ours = ours?;
         Some(match self {
             Self::None => return None,
-            Self::Consul(times) => ours >= times * consul?,
-            Self::ShareOfConsul(share) => ours <= share * consul?,
+            Self::Consul(times) => ours >= times * peer?,
+            Self::ShareOfConsul(share) | Self::ShareOfEtcd(share) => ours <= share * peer?,
             Self::ShareOfOwn(share, row) => ours >= share * own(row)?,
             Self::TimesOwn(times, row) => ours <= times * own(row)?,
             Self::AtLeast(least) => ours >= least,
