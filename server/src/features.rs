@@ -9,6 +9,7 @@ use lictor_config::Extensions;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
 use lictor_rpc::forward::RpcPool;
 use lictor_state::published::Published;
+use lictor_types::error::ErrorKind;
 use lictor_types::prepared_query::PreparedService;
 use lictor_types::{ApiError, Credential, RequestId, ServiceIntentions, issuer, namespace_wildcard};
 use parking_lot::RwLock;
@@ -21,6 +22,9 @@ use crate::shared::Shared;
 const EXTENDED_REQUEST_IDS: &str = "extended-request-ids";
 /// Servers that count a reaped tombstone only for its own prefixes, from the first log entry with this name on.
 pub(crate) const REAPED_PREFIXES: &str = "reaped-prefixes";
+
+/// The largest write that a leader of 0.5.0 or older proposes.
+pub(crate) const RELEASED_WRITE_BYTES: usize = 1_048_572;
 
 /// Timeout of the request for another server's features.
 const REQUEST_LIMIT: Duration = Duration::from_secs(1);
@@ -72,6 +76,20 @@ impl Features {
             || self.common().await.contains(EXTENDED_REQUEST_IDS);
 
         is_supported.then_some(request_id)
+    }
+
+    /// Rejects a write over [`RELEASED_WRITE_BYTES`] until every server gives its entry the time that a slow link needs.
+    pub(crate) async fn admit_large_write(&self, bytes: usize) -> Result<(), ApiError> {
+        // Both came with one release. The state remembers it, so a server that is down later blocks no write.
+        if self.published.look(|store| store.has_reaped_prefixes()) || self.common().await.contains(REAPED_PREFIXES) {
+            return Ok(());
+        }
+
+        let message = format!(
+            "the write takes {bytes} bytes; at most {RELEASED_WRITE_BYTES} are allowed while a server is unreachable or \
+             runs a release before 0.6.0: bring it back or finish the upgrade, then try again"
+        );
+        Err(ApiError::new(ErrorKind::TooLarge, message))
     }
 
     /// Rejects the first use of peering unless every server can take part.

@@ -90,6 +90,7 @@ async fn upgrade_under_writes(release: Release) {
     let mut arguments: Vec<String> = addresses.iter().map(|it| format!("-server-address={it}:8300")).collect();
     // Release 0.1.0 loses its leader on a busy machine otherwise.
     arguments.push("-hcl=performance { raft_multiplier = 3 } telemetry { prometheus_retention_time = \"1h\" }".into());
+    arguments.push("-hcl=limits { kv_max_value_size = 2097152 }".into());
     let data = format!("-data-dir={}", directory.path().join("c1").display());
     let mut client = Agent::new(directory.path(), "c1", next_address(), &[&arguments[..], &[data]].concat());
     arguments.push("-bootstrap-expect=3".into());
@@ -115,6 +116,10 @@ async fn upgrade_under_writes(release: Release) {
         let page = servers[0].client().get_json::<Value>("/v1/changes", &[("kind", "kv")]).await;
         let has_changes = page.as_ref().is_ok_and(|(page, _)| page["Changes"][0].is_object());
         assert_eq!(has_changes, upgraded == 2 || [V0_4_0, V0_5_0].contains(&release), "{page:?}");
+
+        // So do large entries.
+        let large = crate::call(&servers[0], "PUT /v1/kv/large", &"v".repeat(1_500_000)).await;
+        assert_eq!(large.status, if upgraded == 2 { 200 } else { 413 }, "{}", large.body);
     }
     assert_eq!(writers.journal.failures(), Vec::<String>::new());
     let acknowledged = writers.stop().await;

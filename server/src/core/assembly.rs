@@ -64,7 +64,7 @@ pub(super) fn assemble(shared: Shared, inputs: Inputs<'_>) -> ServerDatacenter {
     let permissions = Arc::new(Permissions::new(&shared, authorizer.clone()));
     let features = Arc::new(Features::new(&shared));
     let history = Arc::new(History::new(&shared, &cluster, &permissions, &features));
-    let writer = Arc::new(RaftWriter::new(&shared, &history, time));
+    let writer = Arc::new(RaftWriter::new(&shared, &history, &features, time));
     let audit_log = Arc::new(AuditLog::new(&shared, &history));
     let namespaces = Arc::new(Namespaces::new(&shared));
 

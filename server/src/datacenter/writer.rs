@@ -11,6 +11,7 @@ use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, Command, Envelope, Outcome, RequestId, Timestamp, encoding};
 use tokio::time::Instant;
 
+use crate::features::{Features, RELEASED_WRITE_BYTES};
 use crate::history::History;
 use crate::metrics::ServerMetrics;
 use crate::monotonic_time::MonotonicTime;
@@ -22,6 +23,7 @@ pub(crate) struct RaftWriter {
     request_ids: RequestIds,
     time: Arc<MonotonicTime>,
     history: Arc<History>,
+    features: Arc<Features>,
     consensus: Consensus,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
@@ -29,11 +31,17 @@ pub(crate) struct RaftWriter {
 }
 
 impl RaftWriter {
-    pub(crate) fn new(shared: &Shared, history: &Arc<History>, time: Arc<MonotonicTime>) -> Self {
+    pub(crate) fn new(
+        shared: &Shared,
+        history: &Arc<History>,
+        features: &Arc<Features>,
+        time: Arc<MonotonicTime>,
+    ) -> Self {
         Self {
             request_ids: RequestIds::default(),
             time,
             history: Arc::clone(history),
+            features: Arc::clone(features),
             consensus: shared.consensus.clone(),
             clock: Arc::clone(&shared.clock),
             rng: Arc::clone(&shared.rng),
@@ -75,6 +83,10 @@ impl RaftWriter {
             None => encoding::encode(&envelope),
         };
         check_decodable(&envelope.command, &encoded)?;
+        if encoded.len() > RELEASED_WRITE_BYTES {
+            // Boxed, because this rare path would otherwise enlarge every write's future.
+            Box::pin(self.features.admit_large_write(encoded.len())).await?;
+        }
 
         let outcome = self.consensus.propose(encoded).await.map_err(refuse_proposal)?;
         self.server_metrics.committed(latency_sample, begin.elapsed());
