@@ -42,6 +42,9 @@ pub struct Extensions {
     /// `limits.max_services`.
     #[doc(hidden)]
     pub max_services: Option<u32>,
+    /// `acl.ignore_unknown_tokens`.
+    #[doc(hidden)]
+    pub ignores_unknown_tokens: bool,
 }
 
 impl Default for Extensions {
@@ -56,6 +59,7 @@ impl Default for Extensions {
             change_history_enabled: true,
             audit_log: None,
             max_services: None,
+            ignores_unknown_tokens: false,
         }
     }
 }
@@ -96,6 +100,7 @@ pub(crate) fn extensions(keys: &Keys<'_>) -> Extensions {
         change_history_enabled: keys.flag("enable_change_history").unwrap_or(true),
         audit_log: keys.text("audit_log").filter(|path| !path.is_empty()),
         max_services: keys.count("limits.max_services").filter(|services| *services > 0),
+        ignores_unknown_tokens: keys.flag("acl.ignore_unknown_tokens").unwrap_or(false),
     }
 }
 

@@ -66,6 +66,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
             ("enable_key_list_policy", Flag),
             ("enable_token_persistence", Flag),
             ("enabled", Flag),
+            ("ignore_unknown_tokens", Flag),
             (
                 "tokens",
                 Object(&[

@@ -22,6 +22,8 @@ mod error;
 mod exec;
 mod extensions;
 mod flags;
+#[doc(hidden)]
+pub mod flat;
 mod gossip;
 pub mod hcl;
 mod host;
