@@ -76,6 +76,7 @@ pub(crate) async fn run(
         serves_metrics: metrics::is_enabled(),
         backups: backups.clone(),
         namespaces: caches.namespaces.clone(),
+        hosts: caches.hosts.clone(),
     };
     let lookup = lookup::Lookup::new(client.clone(), connector.clone(), caches.datacenters.clone());
 

@@ -69,13 +69,19 @@ pub use controllers::address_table::in_memory;
 /// Names and conventions that `kubectl lictor` must share with the operator.
 pub mod shared {
     #[doc(hidden)]
+    pub use crate::controllers::datacenter::{Agents, check_config};
+    #[doc(hidden)]
     pub use crate::k8s::api_callers::ApiTarget;
     pub use crate::k8s::api_client::with_deadline;
     pub use crate::k8s::cache::datacenter_of;
+    #[doc(hidden)]
+    pub use crate::k8s::cache::sync_fields::{MIRROR_NAME, MIRROR_OWNER};
     pub use crate::k8s::cluster::assume_domain;
     pub use crate::k8s::json::typed;
     #[doc(hidden)]
     pub use crate::k8s::labels::ACME_SOLVER_LABEL;
+    #[doc(hidden)]
+    pub use crate::k8s::labels::MARKER as SYNC_MARKER;
     pub use crate::k8s::labels::{HEALTH_PORT, SIDECAR, parse_bool};
     pub use crate::k8s::names::{DNS_DOMAIN, HTTP_PORT, INJECTED_LABEL, Names};
 }

@@ -114,6 +114,14 @@ spec:
                     nullable: true
                     type: string
                 type: object
+              configSecretName:
+                description: |-
+                  A Secret in this namespace with agent configuration that is secret, such as a default token. Its key
+                  `server.hcl` is for the servers, and `agent.hcl` for the node agents. Both must exist, as JSON or HCL.
+                maxLength: 253
+                minLength: 1
+                nullable: true
+                type: string
               datacenter:
                 default: dc1
                 description: |-
@@ -1035,9 +1043,25 @@ spec:
                 properties:
                   enabled:
                     default: false
+                    description: >-
+                      Runs the DaemonSet `NAME-agent`, which serves the HTTP API on each node. The
+                      namespace must allow host ports.
+                    type: boolean
+                  extraConfig:
                     description: |-
-                      Runs the DaemonSet `NAME-agent`, which serves the HTTP API on port 8500 of each node, without TLS. The namespace
-                      must allow host ports.
+                      More agent configuration, as JSON or HCL, without secrets. `$(HOST_IP)`, `$(POD_IP)` and `$(POD_NAME)` stand for
+                      those of each pod. It cannot set a key that the operator sets.
+                    maxLength: 65536
+                    nullable: true
+                    type: string
+                  http:
+                    description: Serves plain HTTP on the node's port 8500. The default is `true`.
+                    nullable: true
+                    type: boolean
+                  https:
+                    description: >-
+                      Serves HTTPS on the node's port 8501, with a certificate of the server CA for
+                      the nodes' addresses.
                     type: boolean
                   podTemplate:
                     description: >-
@@ -1062,6 +1086,14 @@ spec:
                         maxProperties: 16
                         type: object
                     type: object
+                  useNodeAddress:
+                    description: |-
+                      Advertises the node's address instead of the pod's, which a service without an address then has too. The agent
+                      gossips on the node's port 8301.
+                    type: boolean
+                  useNodeName:
+                    description: Names each agent after its Kubernetes node, instead of its pod.
+                    type: boolean
                 type: object
               paused:
                 default: false

@@ -149,6 +149,12 @@ pub struct ConsulDatacenterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_agents: Option<NodeAgents>,
 
+    /// A Secret in this namespace with agent configuration that is secret, such as a default token. Its key
+    /// `server.hcl` is for the servers, and `agent.hcl` for the node agents. Both must exist, as JSON or HCL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 253))]
+    pub config_secret_name: Option<String>,
+
     /// When a rolling update of the servers starts. `OnApproval` waits until the annotation `lictor.dev/approve`
     /// equals `status.pendingRevision`.
     #[serde(default)]

@@ -55,6 +55,7 @@ use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_runtime::{Backoff, Clock, Rng};
 
 pub(crate) use build::check as check_spec;
+pub use build::extra_config::{Agents, check_config};
 pub(crate) use federation::read_replication_token;
 pub(crate) use reconcile_cache::ReconcileCache;
 
@@ -65,7 +66,8 @@ use self::status::Outcome;
 use self::validate::ValidationError;
 use crate::k8s::assignment;
 use crate::k8s::authors::Authors;
-use crate::k8s::cache::{Cache, CachedNamespace};
+use crate::k8s::cache::hosts::Host;
+use crate::k8s::cache::{Cache, CachedNamespace, OnDemand};
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
 use crate::k8s::names::{MANAGED_SELECTOR, Names};
@@ -108,6 +110,8 @@ pub(crate) struct Context {
     pub backups: crate::controllers::backup::Watches,
     /// Cache of the namespaces.
     pub namespaces: Cache<CachedNamespace>,
+    /// Cache of the Kubernetes nodes.
+    pub hosts: OnDemand<Host>,
 }
 
 /// The reconcile step that failed. No step needs a rollback.
@@ -256,6 +260,8 @@ async fn run_pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Ac
 async fn validate_and_warn(pass: &Pass<'_>) -> Result<(), ValidationError> {
     validate::validate(pass.datacenter, &pass.observed, &pass.state)?;
     let warnings = build::check(pass.datacenter, &pass.context.settings)?;
+    build::extra_config::check_secret(pass.datacenter, &pass.observed.keys, Agents::Servers)
+        .map_err(ValidationError::InvalidSecretConfig)?;
 
     if is_edited(pass.datacenter) {
         for warning in &warnings {

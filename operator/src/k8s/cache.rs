@@ -8,6 +8,7 @@
 //! - An update that changes no cached field wakes nobody and keeps the object's `Arc`.
 
 mod definitions;
+pub(crate) mod hosts;
 mod objects;
 mod on_demand;
 mod restores;
@@ -69,6 +70,8 @@ pub(crate) struct Caches {
     pub slices: OnDemand<slices::CachedSlice>,
     /// The zone of each node that has one. Filled on the leader only, while the address table needs it.
     pub zones: OnDemand<String>,
+    /// Filled on the leader only, while node agents need it.
+    pub hosts: OnDemand<hosts::Host>,
     /// For each datacenter, the Services that have a scope in its route table. Filled by that table's publisher.
     pub routed_services: Cache<BTreeSet<Key>>,
     /// Notified on the leader only.
@@ -153,10 +156,11 @@ impl Caches {
         );
     }
 
-    /// Fills the caches of EndpointSlices and zones on demand. Runs on the leader and never returns.
+    /// Fills the caches of EndpointSlices and nodes on demand. Runs on the leader and never returns.
     pub(crate) async fn watch_slices(&self, client: Client) {
         tokio::join!(
             self.slices.serve(Api::<EndpointSlice>::all(client.clone()), slices::trim),
+            self.hosts.serve(Api::<Node>::all(client.clone()), hosts::trim),
             self.zones
                 .serve(Api::<Node>::all(client), |node| node.labels().get("topology.kubernetes.io/zone").cloned()),
         );

@@ -22,7 +22,8 @@ pub(crate) const READINESS: &str = "lictor.dev/readiness-source";
 /// Annotation with the service name, if it was derived from the Services that existed at admission.
 pub(crate) const DERIVED_NAME: &str = "lictor.dev/derived-name";
 /// The meta key that marks catalog sync's instances and their node. Meta keys cannot contain `.` or `/`.
-pub(crate) const MARKER: &str = "lictor-sync";
+#[doc(hidden)]
+pub const MARKER: &str = "lictor-sync";
 
 /// Inbound mTLS port of the first service. Service n listens on this port plus 2n.
 pub(crate) const INBOUND_PORT: u16 = 20_000;

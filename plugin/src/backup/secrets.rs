@@ -102,7 +102,8 @@ fn secret_names(Datacenter { names, spec, .. }: &Datacenter, stores: &[Store]) -
         .flat_map(|s3| s3.credentials_secret_name.iter().chain(&s3.ca_secret_name).cloned())
         .chain(spec.federation.primary.iter().map(|primary| primary.secret_name.clone()))
         .chain([format!("{}-wan-state", names.name)]);
-    let required = [names.seal_key(), names.bootstrap_token()].into_iter().chain(spec.tls.ca_secret_name.clone());
+    let named = [spec.tls.ca_secret_name.clone(), spec.config_secret_name.clone()];
+    let required = [names.seal_key(), names.bootstrap_token()].into_iter().chain(named.into_iter().flatten());
     let server_ca = (format!("{}-server-ca", names.name), has_own_ca);
     optional.map(|name| (name, false)).chain([server_ca]).chain(required.map(|name| (name, true))).collect()
 }

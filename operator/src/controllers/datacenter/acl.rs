@@ -92,17 +92,20 @@ impl Acls {
         self.sync_token(&accessor, "Agent token of the servers", &policy, secret).await
     }
 
-    /// The same for the node agents, whose nodes are named like their pods.
+    /// The same for the node agents, whose nodes are named like their pods, or have one of `node_names`.
     pub(super) async fn sync_node_agent_token(
         &self,
         datacenter: &str,
+        node_names: &[&str],
         secret: Option<&str>,
     ) -> Result<(), ServerError> {
         let accessor = format!("6c696374-6f72-4004-8000-{:.12}", digest(&json!(datacenter)));
-        let rules = format!(
+        let mut rules = format!(
             "node_prefix \"{}-\" {{ policy = \"write\" }}\nservice_prefix \"\" {{ policy = \"read\" }}\n",
             self.servers.names().node_agent()
         );
+        rules.extend(node_names.iter().map(|name| format!("node \"{name}\" {{ policy = \"write\" }}\n")));
+
         let policy = Policy { name: &format!("lictor-node-agents-{datacenter}"), rules: &rules };
         self.sync_token(&accessor, "Agent token of the node agents", &policy, secret).await
     }

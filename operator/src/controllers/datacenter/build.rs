@@ -1,7 +1,7 @@
 //! Builds a datacenter's desired resources. Pure: the same input yields the same objects.
 
 mod config;
-mod extra_config;
+pub(super) mod extra_config;
 mod network;
 pub(super) mod node_agents;
 mod policies;
@@ -21,6 +21,7 @@ use lictor_crds::v1alpha1::{ConsulDatacenter, DeletionPolicy};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use self::extra_config::Agents;
 pub(super) use self::extra_config::needs_agent_token;
 pub(super) use self::recovery_job::recovery_job;
 pub(super) use self::stateful_set::{MAY_BOOTSTRAP, allows_bootstrap, bootstraps, config_digest};
@@ -104,9 +105,7 @@ pub(crate) fn check(
     // Building the template is what validates `podTemplate`.
     stateful_set::template(datacenter, settings, String::new())?;
 
-    let Some(extra) = &datacenter.spec.servers.extra_config else { return Ok(Vec::new()) };
-    let is_federated = datacenter.spec.federation.is_enabled() || wan::has_config(datacenter);
-    extra_config::check(extra, &config::settings(datacenter), is_federated).map_err(ValidationError::InvalidConfig)
+    extra_config::check_config(datacenter, Agents::Servers, "").map_err(ValidationError::InvalidConfig)
 }
 
 /// Builds every object of `datacenter`.
@@ -150,7 +149,7 @@ pub(super) fn build(
     }
 
     // The digest is in the pod template, so a change of it starts a rolling update.
-    let digest = config::digest(datacenter, keys, &regenerated);
+    let digest = config::digest(datacenter, keys, &regenerated, Agents::Servers.secret_config(&observed.keys));
     let template = stateful_set::template(datacenter, settings, digest)?;
     let mut stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, observed.stateful_set.as_ref());
     stateful_set::restart_to_bootstrap(&mut stateful_set, observed, bootstrap);

@@ -21,7 +21,7 @@ use crate::k8s::time::whole_second;
 /// Default lifetime of the servers' certificate.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Percentage of its lifetime after which the certificate is renewed.
-const RENEW_AT_PERCENT: u32 = 60;
+pub(super) const RENEW_AT_PERCENT: u32 = 60;
 /// The longest common name that X.509 allows.
 const COMMON_NAME_MAX: usize = 64;
 /// Annotation with a digest of the CA, names and lifetime that the certificate was issued for.

@@ -41,6 +41,8 @@ pub(super) struct ObservedKeys {
     pub agent_token: Option<ObservedSecret>,
     /// The Secret that `spec.tls.caSecretName` names.
     pub own_ca: Option<ObservedSecret>,
+    /// The Secret that `spec.configSecretName` names.
+    pub config: Option<ObservedSecret>,
     /// The Secret that cert-manager fills.
     pub issued: Option<ObservedSecret>,
     pub gossip: Option<ObservedSecret>,
@@ -129,6 +131,7 @@ async fn fetch_keys(client: &Client, datacenter: &ConsulDatacenter, names: &Name
         dns_token: secret(&secrets, datacenter.spec.dns.enabled.then(|| names.dns_token())).await?,
         agent_token: secret(&secrets, Some(super::build::agent_token_secret(names))).await?,
         own_ca: secret(&secrets, datacenter.spec.tls.ca_secret_name.clone()).await?,
+        config: secret(&secrets, datacenter.spec.config_secret_name.clone()).await?,
         issued: secret(&secrets, datacenter.spec.tls.issuer_ref.as_ref().map(|_| names.issued())).await?,
         gossip: secret(&secrets, Some(names.gossip())).await?,
         wan_state: secret(&secrets, Some(names.wan_state())).await?,

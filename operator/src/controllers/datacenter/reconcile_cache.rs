@@ -25,6 +25,8 @@ pub(super) struct Entry {
     pub stale_pods_counted_at: Option<SystemTime>,
     /// The version and the zone of each server pod, by UID.
     pub pods: BTreeMap<String, super::members::PodFacts>,
+    /// Keeps the nodes cached for the node agents.
+    pub hosts: Option<crate::k8s::cache::Demand>,
 }
 
 /// The last apply of one object.

@@ -65,6 +65,9 @@ pub(crate) enum ValidationError {
     /// `spec.servers.extraConfig` is invalid.
     #[error("invalid spec.servers.extraConfig: {0}")]
     InvalidConfig(String),
+    /// The Secret of `spec.configSecretName` is missing or invalid.
+    #[error("{0}")]
+    InvalidSecretConfig(String),
     /// An alias has the name of another Service of the datacenter.
     #[error("invalid spec.expose.aliases: the operator uses the name {0} for another Service")]
     InvalidAlias(String),
@@ -82,7 +85,7 @@ impl ValidationError {
             Self::StateLost { .. } => "StateLost",
             Self::StateReplaced { .. } => "StateReplaced",
             Self::InvalidPodTemplate(_) => "InvalidPodTemplate",
-            Self::InvalidConfig(_) => "InvalidConfig",
+            Self::InvalidConfig(_) | Self::InvalidSecretConfig(_) => "InvalidConfig",
             Self::InvalidAlias(_) => "InvalidAlias",
             Self::Restore(problem) => problem.reason.as_str(),
         }

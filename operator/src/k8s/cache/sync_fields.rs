@@ -6,9 +6,11 @@ use k8s_openapi::api::core::v1::{Node, Service, ServicePort};
 use kube::{Resource, ResourceExt};
 
 /// Annotation of a mirror: `namespace/name` of its ConsulDatacenter.
-pub(crate) const MIRROR_OWNER: &str = "lictor.dev/sync-owner";
+#[doc(hidden)]
+pub const MIRROR_OWNER: &str = "lictor.dev/sync-owner";
 /// Annotation of a mirror: its own `namespace/name`. A user's copy has another, and so is not a mirror.
-pub(crate) const MIRROR_NAME: &str = "lictor.dev/sync-object";
+#[doc(hidden)]
+pub const MIRROR_NAME: &str = "lictor.dev/sync-object";
 /// Annotation of a mirror that outlives its ConsulDatacenter.
 pub(crate) const MIRROR_RETAINED: (&str, &str) = ("lictor.dev/sync-deletion-policy", "Retain");
 /// The label of every mirrored Service, as consul-k8s sets it.

@@ -18,6 +18,7 @@ pub(super) const SECRET_CONFIG_DIRECTORY: &str = "/etc/lictor/secret-config";
 pub(super) const DNS_CONFIG_DIRECTORY: &str = "/etc/lictor/dns-config";
 pub(super) const AGENT_CONFIG_DIRECTORY: &str = "/etc/lictor/agent-config";
 pub(super) const WAN_CONFIG_DIRECTORY: &str = "/etc/lictor/wan-config";
+pub(super) const USER_CONFIG_DIRECTORY: &str = "/etc/lictor/user-config";
 pub(super) const LOGIN_DIRECTORY: &str = "/etc/lictor/login";
 pub(super) const TLS_DIRECTORY: &str = "/etc/lictor/tls";
 pub(super) const SEAL_DIRECTORY: &str = "/etc/lictor/seal";
@@ -46,7 +47,12 @@ pub(super) fn server(datacenter: &ConsulDatacenter, servers: i32, may_bootstrap:
 
 /// A digest of everything that a server reads only at startup. It is part of the pod template, so a change starts a
 /// rolling update. It omits the list of servers: a member of a cluster learns that from Raft.
-pub(super) fn digest(datacenter: &ConsulDatacenter, keys: &Keys, regenerated: &[String]) -> String {
+pub(super) fn digest(
+    datacenter: &ConsulDatacenter,
+    keys: &Keys,
+    regenerated: &[String],
+    secret_config: Option<String>,
+) -> String {
     let mut parts = vec![
         settings(datacenter),
         json!(datacenter.spec.servers.extra_config),
@@ -56,6 +62,7 @@ pub(super) fn digest(datacenter: &ConsulDatacenter, keys: &Keys, regenerated: &[
         json!(regenerated),
     ];
     parts.extend(keys.federation.restart_key());
+    parts.extend(secret_config.map(Value::from));
     crate::k8s::digest::digest(&parts.into())
 }
 

@@ -23,8 +23,9 @@ use lictor_crds::v1alpha1::{ConsulDatacenter, DeletionPolicy, ImagePullPolicy};
 
 use super::config::{
     AGENT_CONFIG_DIRECTORY, CONFIG_DIRECTORY, DATA_DIRECTORY, DNS_CONFIG_DIRECTORY, LOGIN_DIRECTORY, SEAL_DIRECTORY,
-    SECRET_CONFIG_DIRECTORY, TLS_DIRECTORY, WAN_CONFIG_DIRECTORY,
+    SECRET_CONFIG_DIRECTORY, TLS_DIRECTORY, USER_CONFIG_DIRECTORY, WAN_CONFIG_DIRECTORY,
 };
+use super::extra_config::Agents;
 use super::{Bootstrap, NO_INJECTION, Pods, agent_token_secret, needs_agent_token};
 use crate::controllers::datacenter::fetch::Observed;
 use crate::controllers::datacenter::validate::ValidationError;
@@ -265,6 +266,11 @@ fn container(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: 
         container.args.get_or_insert_default().push(format!("-config-file={WAN_CONFIG_DIRECTORY}/$(POD_NAME).json"));
         container.volume_mounts.get_or_insert_default().push(mount("wan-config", WAN_CONFIG_DIRECTORY, true));
     }
+    // It comes last, because it may replace the operator's token for DNS.
+    if datacenter.spec.config_secret_name.is_some() {
+        container.args.get_or_insert_default().push(format!("-config-dir={USER_CONFIG_DIRECTORY}"));
+        container.volume_mounts.get_or_insert_default().push(mount("user-config", USER_CONFIG_DIRECTORY, true));
+    }
     container
 }
 
@@ -325,6 +331,9 @@ fn volumes(datacenter: &ConsulDatacenter, names: &Names) -> Vec<Volume> {
         // Not the state itself, which holds CA keys.
         let files: Vec<_> = (0..SERVERS_MAX).map(|ordinal| names.wan_config(ordinal)).collect();
         volumes.push(secret("wan-config", names.wan_state(), &files.iter().map(String::as_str).collect::<Vec<_>>()));
+    }
+    if let Some(name) = &datacenter.spec.config_secret_name {
+        volumes.push(secret("user-config", name.clone(), &[Agents::Servers.secret_key()]));
     }
     volumes
 }

@@ -377,6 +377,7 @@ fn context(
         serves_metrics: true,
         backups: crate::controllers::backup::Watches::default(),
         namespaces: crate::k8s::cache::Cache::default(),
+        hosts: crate::k8s::cache::OnDemand::default(),
     });
     (context, Mutex::new(writer))
 }
