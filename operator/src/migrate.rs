@@ -33,7 +33,7 @@ pub use sources::read_documents;
 pub use sources::{parse, read_files, read_paths};
 pub use template::pod_of;
 #[doc(hidden)]
-pub use values::{Replacement, values};
+pub use values::{Replacement, values, values_for_adoption};
 
 /// One Kubernetes object, or a file that could not be parsed.
 #[derive(Clone, Debug)]

@@ -53,6 +53,9 @@ pub(crate) struct ValuesFlags {
     /// A values file, a release of Flux, Argo CD, k3s, helmfile or Kustomize, or "-" for stdin. Repeatable; later values win.
     #[arg(short, long, value_name = "PATH", required = true)]
     filename: Vec<PathBuf>,
+    /// Convert for 'kubectl lictor adopt': no pod uses the release's injector, and that command carries over extraConfig.
+    #[arg(long)]
+    adopt: bool,
     /// Output format.
     #[arg(short, long, value_enum, default_value = "text")]
     output: Format,
@@ -78,7 +81,8 @@ fn values(flags: &ValuesFlags) -> Result<Output, Failure> {
         Err(migrate::ReadError::Empty) => Vec::new(),
         read => read.map_err(|error| Failure::of(&error))?,
     };
-    let replacement = migrate::values(&documents).map_err(Failure::new)?;
+    let convert = if flags.adopt { migrate::values_for_adoption } else { migrate::values };
+    let replacement = convert(&documents).map_err(Failure::new)?;
     let output = match flags.output {
         Format::Text => Output::lines(replacement.lines()),
         Format::Json => Output::json(&replacement, 2)?,

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::sources::is_object;
 use super::unread::{self, Unread};
-use super::values::{self, Layer};
+use super::values::{self, Layer, Purpose};
 use super::workloads::INJECT;
 use super::{Finding, Manifest, Outcome, pod_of, release};
 use crate::controllers::gateways::GATEWAY_API_GROUP;
@@ -106,6 +106,7 @@ impl Input {
     /// Also returns a finding for each manifest. Objects without a namespace are in `namespace`.
     pub(super) fn read(mut manifests: Vec<Manifest>, namespace: &str) -> (Self, Vec<Finding>) {
         values::resolve_references(&mut manifests);
+        manifests.retain(|manifest| !manifest.object().is_ok_and(is_old_revision));
 
         let (mut input, mut findings) = (Self::default(), Vec::new());
         input.sources = manifests.iter().map(|it| it.source.clone()).collect();
@@ -138,7 +139,7 @@ impl Input {
     /// Notes the findings of the Helm values. Their replacement applies unless the input has a datacenter.
     fn apply_values(&mut self, findings: &mut [Finding]) {
         let Some((last, _)) = self.layers.last() else { return };
-        let merged = values::convert(self.layers.iter().map(|(_, layer)| layer).collect());
+        let merged = values::convert(self.layers.iter().map(|(_, layer)| layer).collect(), Purpose::Unknown);
         self.full_name.clone_from(&merged.full_name);
         for (result, key, message) in &merged.notes {
             findings[*last].note(*result, format!("{key}: {message}"));
@@ -146,7 +147,7 @@ impl Input {
         for (at, layer) in &self.layers {
             findings[*at].note(Outcome::Works, "has Helm values of consul-k8s, which 'lictor migrate values' converts");
             // The files of a directory may be those of several clusters, and one must not hide what another needs.
-            let own = values::convert(vec![layer]).notes.into_iter();
+            let own = values::convert(vec![layer], Purpose::Unknown).notes.into_iter();
             for (result, key, message) in own.filter(|it| it.0 == Outcome::Unsupported && !merged.notes.contains(it)) {
                 findings[*at].note(result, format!("{key}: {message}"));
             }
@@ -270,6 +271,9 @@ impl Input {
             ("networking.k8s.io", "NetworkPolicy") => self.add_network_policy(&object, finding),
             ("apiextensions.k8s.io", _) => self.definitions.push((at, typed(&object["metadata"])?)),
             _ => match pod_of(&object).transpose()? {
+                Some(pod) if pod.spec.as_ref().is_none_or(|spec| spec.containers.is_empty()) => {
+                    self.skipped.insert(unread::patch(finding));
+                }
                 Some(pod) => {
                     let annotations = object["metadata"]["annotations"].as_object().into_iter().flatten();
                     let own_annotations = annotations.map(|(key, _)| key.clone()).collect();
@@ -298,6 +302,12 @@ impl Input {
             None => {}
         }
     }
+}
+
+/// Whether a Deployment retains this ReplicaSet only for a rollback.
+fn is_old_revision(object: &Value) -> bool {
+    let mut owners = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+    object["kind"] == "ReplicaSet" && object["spec"]["replicas"] == 0 && owners.any(|owner| owner["name"].is_string())
 }
 
 /// The datacenter as it is once it runs and has taken over from consul-k8s.

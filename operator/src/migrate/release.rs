@@ -172,11 +172,14 @@ pub(super) fn review(input: &Input, findings: &mut [Finding]) {
         }
     }
     let with_agents = input.snapshot.datacenters.iter().find(|it| it.spec.enabled_node_agents().is_some());
+    let has_https =
+        with_agents.and_then(|datacenter| datacenter.spec.enabled_node_agents()).is_some_and(|agents| agents.https);
     for workload in input.workloads.iter().filter(|it| calls_node_agent(input, it)) {
         let words = &input.objects[&workload.at].words;
         let fix = match with_agents {
             None => "set spec.nodeAgents.enabled in the ConsulDatacenter",
-            Some(_) if words.contains("8501") || words.contains("8502") => "it serves only HTTP on port 8500",
+            Some(_) if words.contains("8502") => "it serves only HTTP and HTTPS, not gRPC",
+            Some(_) if words.contains("8501") && !has_https => "it serves only HTTP without spec.nodeAgents.https",
             Some(it) if it.spec.acl.default_policy == Decision::Deny => {
                 "it needs a token, such as that of a ConsulACLToken"
             }

@@ -2,8 +2,10 @@
 
 use std::path::Path;
 
+use data_encoding::BASE64;
 use serde_json::Value;
 
+use super::Finding;
 use super::sources::is_object;
 
 /// The fields of a kustomization that change nothing that the check reads.
@@ -34,6 +36,11 @@ pub(super) fn review(document: &Value, source: &str, sources: &[String]) -> Opti
     if group == "kustomize.config.k8s.io" || (is_named && group.is_empty()) {
         return kustomization(document, source, sources);
     }
+    if document["kind"] == "Secret" && names_consul(document) {
+        let name = document["metadata"]["name"].as_str().unwrap_or_default();
+        return Some(Unread::Skipped(format!("Secret {name}: it names Consul; check any address in it yourself")));
+    }
+
     let is_built_in = !group.contains('.') || (group.ends_with(".k8s.io") && !group.starts_with("gateway."));
     if is_object(document) && (is_built_in || group == lictor_crds::policy::LICTOR_GROUP) {
         return None;
@@ -47,6 +54,23 @@ pub(super) fn review(document: &Value, source: &str, sources: &[String]) -> Opti
             Unread::Skipped(format!("each {kind} of {group}: an unknown kind; if it creates pods, {RENDER}"))
         }
         _ => Unread::Skipped(format!("{source}: a document without apiVersion and kind")),
+    })
+}
+
+/// Why a workload without containers is not checked.
+pub(super) fn patch(finding: &Finding) -> String {
+    format!("{} {}: a patch without containers; {RENDER}", finding.kind, finding.name)
+}
+
+/// A finding would have to quote the content, so the Secret is only listed.
+fn names_consul(secret: &Value) -> bool {
+    let entries = ["data", "stringData"].into_iter().filter_map(|field| secret[field].as_object());
+
+    entries.flatten().any(|(key, value)| {
+        let value = value.as_str().unwrap_or_default();
+        let decoded = BASE64.decode(value.as_bytes()).unwrap_or_default();
+        let content = format!("{key} {value} {}", String::from_utf8_lossy(&decoded)).to_ascii_lowercase();
+        content.contains("consul") || content.contains(":850")
     })
 }
 

@@ -9,6 +9,7 @@ mod adoption;
 mod assemble;
 mod conversion;
 mod defaults;
+mod extra_config;
 mod extract;
 mod gateways;
 mod mesh;
@@ -32,6 +33,13 @@ use super::{Finding, Manifest, Outcome, Report};
 /// The namespace that the output is meant for, unless it replaces a Consul without a mesh.
 pub(super) const NAMESPACE: &str = "lictor-system";
 
+/// How the release's clients will move.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Unknown,
+    Adoption,
+}
+
 /// What replaces a release of consul-k8s.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -52,6 +60,19 @@ pub struct Replacement {
 /// # Errors
 /// A file cannot be parsed, or they hold no values, or those of several releases.
 pub fn values(documents: &[Manifest]) -> Result<Replacement, String> {
+    replace(documents, Purpose::Unknown)
+}
+
+/// Like [`values`], for a release that `kubectl lictor adopt` will move.
+///
+/// # Errors
+/// As for [`values`].
+#[doc(hidden)]
+pub fn values_for_adoption(documents: &[Manifest]) -> Result<Replacement, String> {
+    replace(documents, Purpose::Adoption)
+}
+
+fn replace(documents: &[Manifest], purpose: Purpose) -> Result<Replacement, String> {
     let (layers, mut findings) = read(documents.to_vec())?;
     if layers.is_empty() {
         return Err(format!(
@@ -65,7 +86,7 @@ pub fn values(documents: &[Manifest]) -> Result<Replacement, String> {
         return Err(format!("found the releases {} and {other}: convert one at a time", releases[0]));
     }
 
-    let Conversion { mut chart, notes, mut label_command, namespace, .. } = convert(layers.iter().collect());
+    let Conversion { mut chart, notes, mut label_command, namespace, .. } = convert(layers.iter().collect(), purpose);
     findings.extend(notes.into_iter().map(|(result, key, message)| finding(result, "Value", key, message)));
     findings.sort_by_key(|finding| Reverse(finding.result));
 
@@ -121,7 +142,7 @@ fn finding(result: Outcome, kind: &str, name: String, message: String) -> Findin
     }
 }
 
-pub(super) fn convert(mut layers: Vec<&Layer>) -> Conversion {
+pub(super) fn convert(mut layers: Vec<&Layer>, purpose: Purpose) -> Conversion {
     // With most tools, the values in a release override the files that it names.
     layers.sort_by_key(|layer| match layer.release {
         Some(_) if layer.yields_to_files => 0,
@@ -143,6 +164,12 @@ pub(super) fn convert(mut layers: Vec<&Layer>) -> Conversion {
         }
     }
 
+    let names_injector = !merged["connectInject"]["enabled"].is_null();
+    if purpose == Purpose::Adoption {
+        // The plan checks that no pod uses it.
+        merged["connectInject"] = json!({ "enabled": false });
+    }
+
     let mut conversion = Conversion::new(merged, is_before_1_0);
     let files = layers.iter().filter(|layer| layer.release.is_none()).count();
     for layer in &layers {
@@ -156,13 +183,17 @@ pub(super) fn convert(mut layers: Vec<&Layer>) -> Conversion {
         }
     }
 
-    let has_servers = servers::convert(&mut conversion, has_every_file(&layers));
+    let has_servers = servers::convert(&mut conversion, has_every_file(&layers), purpose);
     let has_mesh = mesh::convert(&mut conversion);
     gateways::convert(&mut conversion);
     if has_servers && !has_mesh {
         let release = layers.iter().find(|layer| layer.release.is_some());
         let namespace = release.and_then(|layer| layer.namespace.as_deref());
         adoption::convert(&mut conversion, release.and_then(|layer| layer.release.as_deref()), namespace);
+    } else if has_servers && !names_injector {
+        let message = "is on by default, so this is a new mesh. If no pod has a sidecar, keep Consul's data and \
+                       addresses instead: convert with --adopt, and run 'kubectl lictor adopt'";
+        conversion.note(Outcome::Works, "connectInject", message);
     }
 
     rest::report(&mut conversion);

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::migrate::{read_documents, values};
+use crate::migrate::{read_documents, values, values_for_adoption};
 
 const STORE: &str = "global: {name: consul}\nconnectInject: {enabled: false}\n";
 const ACLS: &str = "{global: {acls: {manageSystemACLs: true}}}";
@@ -35,7 +35,10 @@ fn store_is_prepared_for_adoption_in_its_namespace() {
 
     assert!(!is_blocked && file.contains("charts/lictor -n vault "), "{file}");
     assert!(file.contains("is empty, and consul-consul-server,") && file.contains("kubectl lictor adopt"), "{file}");
-    assert_eq!((&spec["nodeAgents"], &spec["expose"]), (&json!({}), &json!({"http": true, "ui": true})));
+    assert_eq!(
+        (&spec["nodeAgents"], &spec["expose"]),
+        (&json!({"useNodeName": true}), &json!({"http": true, "ui": true}))
+    );
 
     let (_, _, file) = convert(&[STORE, "global: {datacenter: consul, tls: {enabled: true}}"]);
     assert!(file.contains("name: lictor") && file.contains("- consul-server.consul.svc\n"), "{file}");
@@ -75,6 +78,12 @@ fn acls_are_found_wherever_a_tool_keeps_them() {
         vec![flux(&format!("valuesFrom: [{{kind: ConfigMap, name: consul}}], values: {storage}")) + &config_map],
         vec![flux(&format!("valuesFrom: [{reference}], values: {storage}")), secret],
         vec![format!("helmCharts: [{{name: consul, valuesInline: {both}}}]")],
+        vec![format!("helmChartInflationGenerator: [{{chartName: consul, valuesLocal: {both}}}]")],
+        vec![format!("{{global: {{team: a}}, registry: {both}, vault: {{server: {{ha: true}}}}}}")],
+        vec![object(
+            "Application",
+            &format!("spec: {{source: {{chart: consul, helm: {{valueFiles: [values.yaml], valuesObject: {both}}}}}}}"),
+        )],
         vec![object("ApplicationSet", &format!("spec: {{template: {template}}}"))],
     ] {
         let (spec, is_blocked, file) = convert(&Vec::from_iter(files.iter().map(String::as_str)));
@@ -87,6 +96,7 @@ fn acls_are_found_wherever_a_tool_keeps_them() {
 fn what_was_not_read_is_named_and_leaves_no_values() {
     for (input, named) in [
         ("acls: true".to_owned(), "File 1.yaml"),
+        ("{global: {team: a}, registry: {server: {extraConfig: '{}'}}}".into(), "may be an alias"),
         ("[{op: add, path: /spec/values/global, value: {}}]".into(), "File 1.yaml"),
         ("{resources: [a.yaml], patches: [{path: b.yaml}]}".into(), "render it first"),
         (object("HelmRelease", "spec: {values: {server: {storage: 1Gi}}}"), "not in the input"),
@@ -235,4 +245,57 @@ fn check_applies_the_edited_output_of_the_conversion() {
         Warning,
         "no intention",
     );
+}
+
+#[test]
+fn default_injector_leads_to_adoption_on_request() {
+    let input = "server: {exposeGossipAndRPCPorts: true}\nclient: {enabled: true}";
+    assert!(convert(&[input]).2.contains("convert with --adopt"));
+
+    let replacement = values_for_adoption(&parse_with("0.yaml", input.as_bytes(), |_| true)).unwrap();
+    let file = replacement.lines().join("\n");
+    assert!(
+        !replacement.is_blocked() && file.contains("charts/lictor -n consul ") && !file.contains("inject"),
+        "{file}"
+    );
+}
+
+#[test]
+fn token_in_extra_config_takes_no_other_key_with_it() {
+    let server = r#"server: {extraConfig: '{"acl": {"enable_key_list_policy": true, "tokens": {"agent": "hush"} } }'}"#;
+    let client = r#"client: {enabled: true, extraConfig: '{"telemetry": {"statsd_address": "HOST_IP:8125"} }'}"#;
+    let (spec, _, file) = convert(&[STORE, server, client]);
+
+    assert_eq!(spec["servers"]["extraConfig"], r#"{"acl":{"enable_key_list_policy":true}}"#, "{file}");
+    assert_eq!(spec["nodeAgents"]["extraConfig"], r#"{"telemetry":{"statsd_address":"$(HOST_IP):8125"}}"#);
+    assert!(!file.contains("hush"), "{file}");
+}
+
+#[test]
+fn secret_and_patch_are_listed_as_not_checked() {
+    let secret = "{apiVersion: v1, kind: Secret, metadata: {name: env}, data: {A: Y29uc3VsLXNlcnZlcjo4NTAw}}";
+    let patch = "{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {template: {metadata: \
+                 {annotations: {consul.hashicorp.com/connect-inject: 'true'}}}}}";
+
+    for (document, line) in [(secret, "Secret env: it names Consul"), (patch, "Deployment web: a patch")] {
+        let skipped = report(document).skipped;
+        assert!(skipped.iter().any(|skipped| skipped.starts_with(line)), "{skipped:?}");
+    }
+}
+
+#[test]
+fn old_replica_set_does_not_count() {
+    let is_blocked = |replicas: u32| {
+        let annotations = json!({
+            "consul.hashicorp.com/connect-inject": "true", "consul.hashicorp.com/connect-service-upstreams": "db",
+        });
+        let template = json!({"metadata": {"annotations": annotations}, "spec": {"containers": [{"name": "web"}]}});
+        let set = json!({
+            "apiVersion": "apps/v1", "kind": "ReplicaSet", "spec": {"replicas": replicas, "template": template},
+            "metadata": {"name": "web-1", "ownerReferences": [{"kind": "Deployment", "name": "web"}]},
+        });
+        report(&set.to_string()).is_blocked()
+    };
+
+    assert_eq!([0, 1].map(is_blocked), [false, true]);
 }

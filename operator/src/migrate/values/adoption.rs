@@ -27,7 +27,10 @@ pub(super) fn convert(values: &mut Conversion, release: Option<&str>, namespace:
     if let Some(Value::Object(agents)) = spec.get_mut("nodeAgents") {
         agents.remove("enabled");
     }
-    values.take("dns.clusterIP");
+    // The adoption retains the first two, and its plan names any member that uses the third.
+    for key in ["dns.clusterIP", "ui.ingress", "server.exposeGossipAndRPCPorts"] {
+        values.take(key);
+    }
     values.notes.retain(|(_, key, _)| key != "client");
 
     if values.has_tls {

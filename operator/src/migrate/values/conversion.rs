@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::NAMESPACE;
 use super::extract::{child, structured};
-use crate::controllers::datacenter::check_spec;
+use crate::controllers::datacenter::{Agents, check_config, check_spec};
 use crate::k8s::json::typed;
 use crate::k8s::labels::parse_bool;
 use crate::migrate::Outcome;
@@ -154,7 +154,9 @@ impl Conversion {
         let settings =
             OperatorSettings::from_environment(|name| (name != "LICTOR_LISTEN").then(|| "lictor".to_owned()));
         let ignored = check_spec(&datacenter, &settings.map_err(|error| error.to_string())?);
-        ignored.map_err(|error| error.to_string())?.pop().map_or(Ok(()), Err)
+        let mut ignored = ignored.map_err(|error| error.to_string())?;
+        ignored.extend(check_config(&datacenter, Agents::NodeAgents, "")?);
+        ignored.pop().map_or(Ok(()), Err)
     }
 }
 

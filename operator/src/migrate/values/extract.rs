@@ -56,6 +56,7 @@ pub(in crate::migrate) fn is_of_consul(document: &Value) -> bool {
         document["server"].is_object() && document["client"].is_object() && has_only_own_keys(document);
     is_distinctive(document)
         || has_sections(&document["consul"])
+        || dependencies(document).iter().any(|key| is_distinctive(&document[*key]))
         || names_consul("name")
         || names_consul("image")
         || has_only_agents
@@ -75,6 +76,10 @@ impl Layer {
 
         if given.get("sops").is_some() || document.get("sops").is_some() {
             layer.problems.push("is encrypted by SOPS: decrypt it first".to_owned());
+        }
+        if let (None, Some(key)) = (alias(&given), dependencies(&given).first()) {
+            let fix = "pass Consul's values under the key consul, and no other chart's";
+            layer.problems.push(format!("has {key}, which may be an alias of Consul's chart: {fix}"));
         }
         if let Some(key) = OF_OTHER_CHART.iter().find(|key| layer.values.get(key).is_some()) {
             layer.problems.push(format!("has {key}, so it is of another chart than HashiCorp's, such as Bitnami's"));
@@ -161,12 +166,32 @@ fn has_only_own_keys(values: &Value) -> bool {
     values.as_object().is_some_and(|fields| !fields.is_empty() && fields.keys().all(is_own))
 }
 
-/// An umbrella chart has them under `consul`, and shares its own `global` with them.
+/// The keys under which an umbrella chart may have them: `consul`, or an alias.
+fn dependencies(values: &Value) -> Vec<&String> {
+    let is_own = |key: &str| {
+        let others = DISTINCTIVE.split_whitespace().map(|pointer| &pointer[1..]).chain(RARE.split_whitespace());
+        COMMON.into_iter().chain(others).any(|own| own == key)
+    };
+
+    let fields = values.as_object().into_iter().flatten();
+    fields.filter(|(key, value)| !is_own(key) && has_sections(value)).map(|(key, _)| key).collect()
+}
+
+/// The one dependency that is known to be Consul.
+fn alias(values: &Value) -> Option<&String> {
+    let mut keys = dependencies(values);
+    keys.retain(|key| *key == "consul" || is_of_consul(&values[*key]));
+
+    if keys.len() == 1 { keys.pop() } else { None }
+}
+
+/// An umbrella chart shares its own `global` with them.
 fn own_values(values: &Value) -> Option<Value> {
-    if !has_sections(&values["consul"]) {
+    let Some(alias) = alias(values) else {
         return Some(values.clone()).filter(|values| has_sections(values) || has_only_own_keys(values));
-    }
-    let mut own = values["consul"].clone();
+    };
+
+    let mut own = values[alias].clone();
     if values["global"].is_object() {
         merge(&mut own["global"], &values["global"]);
     }

@@ -1,13 +1,13 @@
 //! The values of the servers: size, placement, ACLs, configuration, and how clients reach them.
 
 use lictor_peering::names::is_label;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::conversion::Shape::{Number, Strings, Text, Yaml};
 use super::conversion::{Conversion, Shape, is_unset, placeholder};
-use super::gateways::FEDERATION;
+use super::{Purpose, extra_config};
 use crate::k8s::quantity;
-use crate::migrate::Outcome::{Refused, Unsupported, Warning};
+use crate::migrate::Outcome::{Refused, Unsupported, Warning, Works};
 
 /// The keys that size and place the pods of any component.
 pub(super) const POD_FIELDS: [(&str, &str, Shape); 6] = [
@@ -20,20 +20,19 @@ pub(super) const POD_FIELDS: [(&str, &str, Shape); 6] = [
 ];
 /// The field of a Service that restricts its callers.
 pub(super) const SOURCE_RANGES: &str = "loadBalancerSourceRanges";
-/// Configuration with one of these words must not go into a ConfigMap, or into the output.
-const SECRET_WORDS: [&str; 5] = ["token", "secret", "private", "password", "encrypt"];
 /// Configuration with one of these words may reject clients, although the chart manages no ACLs.
 const RESTRICTING_WORDS: [&str; 5] =
     ["acl", "default_intention_policy", "verify_incoming", "allow_write_http_from", "CONSUL_LOCAL_CONFIG"];
 /// Leaves room for the suffixes of the datacenter's objects.
 const NAME_MAX: usize = 30;
 
-/// The keys of Consul's configuration that join it to other datacenters.
-const FEDERATION_KEYS: [&str; 5] =
-    ["primary_datacenter", "acl_datacenter", "primary_gateways", "retry_join_wan", "start_join_wan"];
+/// The values that end up in the running configuration of Consul's agents.
+const READ_BY_ADOPT: &str = "server.extraConfig server.logLevel server.limits global.logLevel global.logJSON \
+    global.recursors global.tls.caCert global.tls.caKey client.enabled client.extraConfig client.nodeMeta \
+    client.exposeGossipPorts";
 
 /// Returns whether the release has servers. `has_every_file` means that none of its values can be missing.
-pub(super) fn convert(values: &mut Conversion, has_every_file: bool) -> bool {
+pub(super) fn convert(values: &mut Conversion, has_every_file: bool, purpose: Purpose) -> bool {
     name(values);
     let has_servers = values.section("server", None);
     if !has_servers {
@@ -58,20 +57,45 @@ pub(super) fn convert(values: &mut Conversion, has_every_file: bool) -> bool {
     }
     values.carry("server", "spec.servers", &[("storageClass", "storage.storageClassName", Text)]);
     values.carry("server", "spec.servers", &POD_FIELDS);
-    if values.section("client", Some(false)) {
-        values.set("spec.nodeAgents.enabled", true);
-        values.carry("client", "spec.nodeAgents", &POD_FIELDS);
-        values.note(
-            Warning,
-            "client",
-            "the agents serve only HTTP on port 8500, and start once Consul's have freed it",
-        );
-    }
     expose(values);
-    dns(values, has_managed_acls);
-    extra_config(values);
+
+    if purpose == Purpose::Adoption {
+        // The plan finds out whether there are node agents, and reads the rest from the running Consul.
+        values.carry("client", "spec.nodeAgents", &POD_FIELDS);
+        let read = Vec::from_iter(READ_BY_ADOPT.split_whitespace().filter(|key| values.take(key).is_some()));
+        if !read.is_empty() {
+            values.note(Works, &read.join(", "), "'kubectl lictor adopt' carries this over, or names it in its plan");
+        }
+        // The import has the anonymous token's own policies.
+        dns(values, false);
+    } else {
+        node_agents(values);
+        dns(values, has_managed_acls);
+        extra_config::of_servers(values);
+    }
 
     has_servers
+}
+
+fn node_agents(values: &mut Conversion) {
+    if !values.section("client", Some(false)) {
+        return;
+    }
+
+    values.set("spec.nodeAgents.enabled", true);
+    values.set("spec.nodeAgents.useNodeName", true);
+    if values.flag("client.exposeGossipPorts") == Some(true) {
+        values.set("spec.nodeAgents.useNodeAddress", true);
+    }
+    if values.has_tls {
+        let has_http = values.chart["datacenter"]["spec"]["expose"]["http"] == true;
+        values.set("spec.nodeAgents.https", true);
+        values.set("spec.nodeAgents.http", has_http);
+    }
+
+    values.carry("client", "spec.nodeAgents", &POD_FIELDS);
+    extra_config::of_node_agents(values);
+    values.note(Warning, "client", "the agents serve no gRPC, and start once Consul's have freed their ports");
 }
 
 fn name(values: &mut Conversion) {
@@ -168,46 +192,6 @@ fn expose(values: &mut Conversion) {
                 "spec.expose",
                 &[("type", "type", Text), ("annotations", "annotations", Strings)],
             );
-        }
-    }
-}
-
-fn extra_config(values: &mut Conversion) {
-    const KEY: &str = "server.extraConfig";
-    let mut config = match values.read(KEY, Yaml) {
-        Some(Value::Object(config)) => config,
-        Some(_) => return values.note(Refused, KEY, "expected a JSON object"),
-        None => Map::new(),
-    };
-    for (key, field, shape) in [
-        ("server.logLevel", "log_level", Text),
-        ("global.logLevel", "log_level", Text),
-        ("global.logJSON", "log_json", Shape::Flag),
-        ("global.recursors", "recursors", Yaml),
-    ] {
-        if let Some(value) = values.read(key, shape) {
-            config.entry(field).or_insert(value);
-        }
-    }
-    let mut kept = Map::new();
-    for (field, value) in config {
-        let key = format!("{KEY}.{field}");
-        let text = format!("{field} {value}").to_ascii_lowercase();
-        let own = values.chart["datacenter"]["spec"]["datacenter"].as_str().unwrap_or("dc1");
-        if FEDERATION_KEYS.contains(&field.as_str()) {
-            // A lone datacenter is its own primary.
-            if value != own && value != json!([]) {
-                values.note(Unsupported, &key, FEDERATION);
-            }
-        } else if text.contains("vault") || text.contains("aws-pca") {
-            values.note(Unsupported, &key, "set the issuer by spec.meshIssuerRef or 'lictor connect ca set-config'");
-        } else if SECRET_WORDS.iter().any(|word| text.contains(word)) {
-            values.note(Warning, &key, "is left out, because it may hold a secret");
-        } else {
-            kept.insert(field.clone(), value);
-            if !values.try_set(&key, "spec.servers.extraConfig", json!(kept).to_string().into()) {
-                kept.remove(&field);
-            }
         }
     }
 }

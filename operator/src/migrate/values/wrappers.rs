@@ -1,6 +1,6 @@
 //! The documents by which tools install a chart: Flux, k3s, Argo CD, helmfile and Kustomize.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::extract::is_distinctive;
 use crate::migrate::sources::is_object;
@@ -31,9 +31,13 @@ pub(super) fn of(document: &Value) -> Result<Option<Wrapper>, String> {
         Some("HelmRelease" | "HelmChart") => wrappers.extend(of_flux(document)),
         Some("Application") => wrappers.extend(of_argo(document)),
         Some("ApplicationSet") => wrappers.extend(of_application_set(document)),
+        Some("HelmChartInflationGenerator") => wrappers.extend(of_kustomize(document, &Value::Null)),
         _ => {
             wrappers.extend(items(&document["releases"]).filter_map(of_helmfile));
             wrappers.extend(items(&document["helmCharts"]).filter_map(|chart| of_kustomize(chart, document)));
+
+            let generators = items(&document["helmChartInflationGenerator"]).map(from_old_generator);
+            wrappers.extend(generators.filter_map(|chart| of_kustomize(&chart, document)));
         }
     }
 
@@ -111,6 +115,9 @@ fn of_argo(object: &Value) -> Option<Wrapper> {
 
     if is_local(source) && !is_chart(&source["repoURL"]) {
         wrapper.require_chart_values();
+    } else if source["chart"].is_string() && wrapper.references.first().is_some_and(|file| file == "values.yaml") {
+        // A path is relative to the packaged chart, so these are its own defaults.
+        wrapper.references.remove(0);
     }
     wrapper.check_origin(&[&source["repoURL"], &source["chart"]]);
     wrapper.check_patches(source, &["plugin"]);
@@ -176,7 +183,23 @@ fn of_kustomize(chart: &Value, kustomization: &Value) -> Option<Wrapper> {
 
     wrapper.check_origin(&[&chart["repo"]]);
     wrapper.check_patches(kustomization, &PATCH_FIELDS);
+    wrapper.check_patches(chart, &["extraArgs"]);
     Some(wrapper)
+}
+
+/// An item of the deprecated `helmChartInflationGenerator`, as one of `helmCharts`.
+fn from_old_generator(old: &Value) -> Value {
+    json!({
+        "name": old["chartName"],
+        "repo": old["chartRepoUrl"],
+        "version": old["chartVersion"],
+        "releaseName": old["releaseName"],
+        "namespace": old["releaseNamespace"],
+        "valuesFile": old["values"],
+        "valuesInline": old["valuesLocal"],
+        "valuesMerge": old["valuesMerge"],
+        "extraArgs": old["extraArgs"],
+    })
 }
 
 impl Wrapper {
