@@ -1,8 +1,8 @@
 //! `adopt`: moves a running Consul of its Helm chart into a datacenter, with its data and its addresses.
 //!
 //! ```text
-//! rehearse ─> fence Consul ─> import ─> compare ─> wait for old locks ─┬─> switch Services ─> replace node agents
-//!             └────────── a failure lifts the fence ───────────────────┘
+//! configure ─> rehearse ─> fence Consul ─> import ─> compare ─> wait for old locks ─┬─> switch ─> replace node agents
+//!                          └────────── a failure lifts the fence ───────────────────┘
 //! ```
 //!
 //! Invariants
@@ -14,37 +14,53 @@
 
 mod agent;
 mod callers;
+mod catalog_sync;
+mod configuration;
 mod contents;
-mod definitions;
+mod controllers;
 mod fence;
 mod gitops;
 mod import;
+mod listed;
 mod locks;
+mod nodes;
+mod objects;
 mod obstacles;
 mod overrides;
 mod plan;
 mod record;
+mod records;
 mod registrations;
 mod release;
+mod repair;
 mod replaced;
+mod restart;
+mod running;
+mod server_names;
+mod settings;
 mod snapshot;
+mod sources;
 mod switch;
+mod tls;
 mod undo;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use lictor_crds::v1alpha1::ConsulDatacenter;
 use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::Cluster;
 use crate::datacenter::Datacenter;
 use crate::servers::Servers;
 use crate::{Error, Report, Result};
-use agent::Agent;
+use agent::{Agent, each};
+use configuration::Configuration;
 use import::Strictness;
 use record::{Record, Stage};
 use release::Release;
+pub(crate) use switch::is_reverted;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -96,7 +112,7 @@ pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
     }
 
     match record.stage {
-        Stage::Done => Ok(Report::text(adoption.summary())),
+        Stage::Done => repair::run(&adoption, &mut record).await,
         Stage::Undoing => {
             Err(Error::new(format!("an undo was interrupted: finish it with {}", adoption.undo_command())))
         }
@@ -106,6 +122,8 @@ pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
                 return Ok(plan.report());
             }
 
+            (cluster.note)(&plan.differences().join("\n"));
+            plan.objects.protect(cluster).await?;
             record.begin(&adoption, plan.lock_wait).await?;
             adoption.carry_out(&mut record).await
         }
@@ -119,6 +137,17 @@ pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
         ))
         .with_code(2)),
     }
+}
+
+/// Fails the command if an agent has rejected a registration, although all else is done.
+fn with_rejections(summary: String, rejections: &[String]) -> Report {
+    if rejections.is_empty() {
+        return Report::text(summary);
+    }
+
+    let missing = rejections.join("\n  ");
+    Report::text(format!("{summary}\nThese were rejected, and are missing until you register them:\n  {missing}"))
+        .with_code(2)
 }
 
 impl Adoption<'_> {
@@ -138,29 +167,47 @@ impl Adoption<'_> {
             // The handler above has replaced the default, which ends the process.
             _ = tokio::signal::ctrl_c() => Err(Error::new("interrupted")),
         };
-        switched.map_err(|error| {
+        let rejections = switched.map_err(|error| {
             error.with_fix(&format!(
                 "clients may have written to Lictor, so Consul stays fenced: run this command again, or {}",
                 self.undo_command()
             ))
         })?;
-        Ok(Report::text(self.summary()))
+        Ok(with_rejections(self.summary(), &rejections))
+    }
+
+    /// Does all that needs no fence.
+    async fn prepare(&self, record: &mut Record, agents: &[Agent]) -> Result<()> {
+        self.progress("giving the datacenter Consul's configuration");
+        let mut findings = plan::Findings::default();
+        let configuration = Configuration::read(self, agents, &mut findings).await?;
+        // A run that continues has made no plan.
+        if let Some(obstacle) = findings.obstacles.pop_first() {
+            return Err(Error::new(obstacle));
+        }
+        controllers::stop(self, &record.controllers).await?;
+        configuration.apply(self).await?;
+
+        self.progress("rehearsing the import while Consul serves");
+        let held =
+            import::copy(self, Agent::leader(agents).await?, &self.lictor().await?, Strictness::Rehearsal).await?;
+        // The fence may end a session before it is read again, and its holder would not know.
+        record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
+        switch::rehearse_node_agents(self, agents).await?;
+        fence::shorten_restart(agents).await;
+
+        record.needs_preparation = false;
+        Ok(())
     }
 
     /// Gives Lictor everything that Consul has acknowledged.
     async fn copy(&self, record: &mut Record) -> Result<()> {
-        let lictor = Servers::connect(self.cluster, &self.datacenter).await?;
-        let agents = Agent::all(self).await?;
-
-        // A run that continues must not prolong the interruption.
-        if !fence::is_begun(&agents).await {
-            self.progress("rehearsing the import while Consul serves");
-            let held = import::copy(self, Agent::leader(&agents).await?, &lictor, Strictness::Rehearsal).await?;
-            // The fence may end a session before it is read again, and its holder would not know.
-            record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
-            switch::prepare_node_agents(self, &agents).await?;
-            fence::shorten_restart(&agents).await;
+        let agents = Agent::wait_for_all(self).await?;
+        if record.needs_preparation {
+            self.prepare(record, &agents).await?;
         }
+
+        let lictor = self.lictor().await?;
         record.claim(self).await?;
         let agents = fence::prepare(self, &agents).await?;
 
@@ -174,27 +221,34 @@ impl Adoption<'_> {
         let leader = Agent::leader(&agents).await?;
         let (held, registrations) = tokio::try_join!(
             import::copy(self, leader, &lictor, Strictness::Fenced),
-            registrations::read_all(&agents),
+            each(&agents, registrations::read),
         )?;
         record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
         record.registrations = registrations;
+
+        tokio::try_join!(
+            each(&mut record.registrations, |of_agent| of_agent.vacate(&lictor)),
+            record.catalog_sync.hand_over_instances(&lictor),
+        )?;
 
         self.wait_for_locks(fenced, record.lock_wait).await;
         fence::verify(&agents).await
     }
 
-    async fn switch(&self, record: &mut Record) -> Result<()> {
+    /// Returns the registrations that Lictor has rejected.
+    async fn switch(&self, record: &mut Record) -> Result<Vec<String>> {
         record.save(self, Stage::Switching).await?;
 
         self.progress("switching the Services");
         tokio::try_join!(switch::services_to_lictor(self, record), switch::remove_consul_agents(self))?;
 
         self.progress("registering the agents' services again");
-        registrations::move_to_lictor(self, &record.registrations).await?;
+        let rejections = registrations::move_to_lictor(self, &record.registrations).await?;
+        record.catalog_sync.mark_services(self, true).await?;
 
         record.save(self, Stage::Done).await?;
         self.progress("done");
-        Ok(())
+        Ok(rejections)
     }
 
     /// Lifts the fence after `error`, before any client has reached Lictor.
@@ -206,7 +260,7 @@ impl Adoption<'_> {
         self.progress(&format!("{error}; going back"));
 
         match undo::reopen_consul(self, record).await {
-            Ok(()) => error.with_fix("Consul serves as before"),
+            Ok(_) => error.with_fix("Consul serves as before"),
             Err(cause) if cause.is_conflict() => cause,
             Err(cause) => error.with_fix(&format!("Consul may be fenced still ({cause}): run {}", self.undo_command())),
         }
@@ -219,6 +273,23 @@ impl Adoption<'_> {
             self.progress(&format!("waiting {} s for the old locks to expire", left.as_secs() + 1));
             sleep_until(since + wait).await;
         }
+    }
+
+    /// Connects once the servers have a leader.
+    async fn lictor(&self) -> Result<Servers> {
+        let connect = async || {
+            let servers = Servers::connect(self.cluster, &self.datacenter).await?;
+            servers.get::<serde::de::IgnoredAny>("/v1/catalog/service/consul", &[]).await?;
+            Ok(servers)
+        };
+        self.until("Lictor's servers", connect).await
+    }
+
+    /// The resource as it is now.
+    async fn read_datacenter(&self) -> Result<ConsulDatacenter> {
+        let names = &self.datacenter.names;
+        let resource = self.cluster.datacenter_api(&names.namespace).get(&names.name).await;
+        resource.map_err(Error::during(format!("read ConsulDatacenter {}", self.datacenter)))
     }
 
     fn summary(&self) -> String {

@@ -1,5 +1,6 @@
 //! `doctor`: checks the installation, each datacenter, its pods, the policy resources and the gateways.
 
+mod adoption;
 mod audit;
 mod auth_methods;
 mod cilium;
@@ -62,6 +63,7 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
         add("seal-key", seal_key(cluster, datacenter).await);
         add("backups", backups(cluster, datacenter).await);
         add("dns", dns(cluster, datacenter).await);
+        add("adoption", adoption::check(cluster, datacenter).await);
         add("sidecars", pods::sidecars(cluster, datacenter).await);
         add("cpu", cpu::check(cluster, datacenter).await);
         add("settings", settings::check(cluster, datacenter).await);

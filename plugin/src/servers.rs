@@ -59,7 +59,7 @@ impl Servers {
 
     /// Servers that respond with `responses`, by path, and with 404 otherwise.
     #[cfg(test)]
-    fn fake(responses: crate::testing::Responses) -> Self {
+    pub(crate) fn fake(responses: crate::testing::Responses) -> Self {
         use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
         let tasks = lictor_runtime::Tasks::new();
         let connect = move || -> lictor_runtime::Stream {

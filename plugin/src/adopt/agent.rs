@@ -8,12 +8,13 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::AttachParams;
 use kube::{Api, ResourceExt};
 use lictor_client::{Client, ClientError, ClientSettings};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::io::AsyncReadExt;
 
 use super::Adoption;
 use super::release::{self, CONTAINER};
+use super::running::Running;
 use crate::tunnel::{self, Pods, Remote, Tunnel};
 use crate::{Error, Result};
 
@@ -21,15 +22,20 @@ use crate::{Error, Result};
 const CONCURRENCY: usize = 32;
 /// The most output of a command.
 const OUTPUT_MAX: u64 = 16 << 20;
-/// The fields of `DebugConfig` with the addresses at which clients can write.
-const LISTENERS: [&str; 4] = ["HTTPAddrs", "HTTPSAddrs", "GRPCAddrs", "GRPCTLSAddrs"];
 
 pub(super) struct Agent {
     pub pod: Pod,
     pub client: Client,
+    url: String,
     pods: Api<Pod>,
     timeout: Duration,
     _tunnel: Tunnel,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Description {
+    debug_config: Running,
 }
 
 impl Agent {
@@ -37,6 +43,20 @@ impl Agent {
     pub(super) async fn all(adoption: &Adoption<'_>) -> Result<Vec<Self>> {
         let pods = adoption.release.pods(adoption.cluster).await?;
         each(pods, |pod| Self::connect(adoption, pod, adoption.release.token.clone())).await
+    }
+
+    /// Like [`Self::all`], once every pod that is being replaced responds again.
+    pub(super) async fn wait_for_all(adoption: &Adoption<'_>) -> Result<Vec<Self>> {
+        let respond = async || {
+            let agents = Self::all(adoption).await?;
+            if agents.iter().filter(|agent| agent.is_server()).count() < adoption.release.replicas() {
+                return Err(Error::new("a server is missing"));
+            }
+
+            each(&agents, Self::config).await?;
+            Ok(agents)
+        };
+        adoption.until("Consul's pods", respond).await
     }
 
     pub(super) fn server(agents: &[Self]) -> Result<&Self> {
@@ -49,7 +69,9 @@ impl Agent {
         let address = server.get::<SocketAddr>("/v1/status/leader").await.ok();
         let leader_ip = address.map(|address| address.ip().to_string());
 
-        let is_leader = |agent: &&Self| agent.pod.status.as_ref().is_some_and(|status| status.pod_ip == leader_ip);
+        let is_leader = |agent: &&Self| {
+            agent.pod.status.as_ref().is_some_and(|status| status.pod_ip == leader_ip || status.host_ip == leader_ip)
+        };
         Ok(agents.iter().filter(|agent| agent.is_server()).find(is_leader).unwrap_or(server))
     }
 
@@ -71,23 +93,21 @@ impl Agent {
         let pods = Pods::Named(pod.name_any());
         let remote = Remote { namespace: release.namespace.clone(), pods, port: port.container_port as u16 };
         let tunnel = Tunnel::open(cluster, remote, tunnel::listen(0).await?).await?;
-        let settings = ClientSettings {
-            address: format!("{scheme}://{}", tunnel.address),
-            token,
-            ca_pem: release.ca.clone(),
-            // The API server has authenticated the pod, and the tunnel ends on its loopback interface.
-            is_unverified: release.ca.is_none(),
-            server_name: Some("localhost".to_owned()),
-            ..ClientSettings::default()
-        };
+        let url = format!("{scheme}://{}", tunnel.address);
 
         Ok(Self {
-            client: Client::new(settings).map_err(Error::during("connect to Consul"))?,
+            client: client(&url, token)?,
+            url,
             pods: Api::namespaced(cluster.streaming.clone(), &release.namespace),
             timeout: cluster.request_timeout,
             pod,
             _tunnel: tunnel,
         })
+    }
+
+    /// A client with another token; with none if `token` is empty.
+    pub(super) fn client_with(&self, token: &str) -> Result<Client> {
+        client(&self.url, Some(token.to_owned()).filter(|token| !token.is_empty()))
     }
 
     pub(super) fn name(&self) -> String {
@@ -115,13 +135,26 @@ impl Agent {
     }
 
     /// Its running configuration.
-    pub(super) async fn config(&self) -> Result<Value> {
-        Ok(self.get::<Value>("/v1/agent/self").await?["DebugConfig"].take())
+    pub(super) async fn config(&self) -> Result<Running> {
+        Ok(self.get::<Description>("/v1/agent/self").await?.debug_config)
     }
 
-    /// Whether it accepts clients only on loopback.
-    pub(super) async fn is_fenced(&self) -> Result<bool> {
-        Ok(listens_only_on_loopback(&self.config().await?))
+    /// The arguments of process 1, separated by NUL. Where that is the image's init, it has Consul's arguments too.
+    pub(super) async fn command_line(&self) -> Result<String> {
+        self.shell("cat /proc/1/cmdline").await
+    }
+
+    /// The path and the content of each file in `paths`, and of each file in the directories among them, in order.
+    pub(super) async fn files(&self, paths: &[&str]) -> Result<Vec<(String, String)>> {
+        let patterns = paths.iter().map(|path| format!("'{0}' '{0}'/*", path.replace('\'', r"'\''")));
+        let patterns = Vec::from_iter(patterns).join(" ");
+        let print = r#"printf '%s\000' "$file" && cat "$file" && printf '\000'"#;
+        let script =
+            format!(r#"LC_ALL=C; for file in {patterns}; do [ ! -f "$file" ] || {{ {print}; }} || exit; done"#);
+
+        let output = self.shell(&script).await?;
+        let parts = Vec::from_iter(output.split('\0'));
+        Ok(parts.chunks_exact(2).map(|file| (file[0].to_owned(), file[1].to_owned())).collect())
     }
 
     /// Ends its process without a graceful leave. The command may die with it, so only the effect shows success.
@@ -161,42 +194,21 @@ impl Agent {
     }
 }
 
+fn client(url: &str, token: Option<String>) -> Result<Client> {
+    let settings = ClientSettings {
+        address: url.to_owned(),
+        token,
+        // The API server has authenticated the pod, and the tunnel ends on its loopback interface.
+        is_unverified: true,
+        ..ClientSettings::default()
+    };
+    Client::new(settings).map_err(Error::during("connect to Consul"))
+}
+
 /// Runs `work` for several items at once, and returns the results in order.
 pub(super) async fn each<I, T, F>(items: impl IntoIterator<Item = I>, work: impl FnMut(I) -> F) -> Result<Vec<T>>
 where
     F: Future<Output = Result<T>>,
 {
     stream::iter(items).map(work).buffered(CONCURRENCY).try_collect().await
-}
-
-/// An address that cannot be read counts as open.
-fn listens_only_on_loopback(config: &Value) -> bool {
-    let is_loopback = |address: &Value| {
-        let address = address.as_str().and_then(|url| url.strip_prefix("tcp://")?.parse::<SocketAddr>().ok());
-        address.is_some_and(|address| address.ip().is_loopback())
-    };
-    let addresses = Vec::from_iter(LISTENERS.iter().filter_map(|field| config[field].as_array()).flatten());
-
-    !addresses.is_empty() && addresses.into_iter().all(is_loopback)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn one_open_or_unknown_listener_is_no_fence() {
-        let local = json!(["tcp://127.0.0.1:8500"]);
-        assert!(listens_only_on_loopback(&json!({"HTTPAddrs": local, "HTTPSAddrs": []})));
-
-        for config in [
-            json!({"HTTPAddrs": local, "GRPCTLSAddrs": ["tcp://0.0.0.0:8502"]}),
-            json!({"HTTPAddrs": local, "HTTPSAddrs": ["unix:///consul.sock"]}),
-            json!({}),
-        ] {
-            assert!(!listens_only_on_loopback(&config), "{config}");
-        }
-    }
 }

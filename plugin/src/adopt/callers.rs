@@ -20,13 +20,17 @@ const PORTS: [u16; 3] = [8500, 8501, 8502];
 const CONFIG_MAPS_AT_ONCE: u32 = 32;
 
 /// Workloads and ConfigMaps as `namespace/name`, and other callers by address.
-pub(super) async fn find(adoption: &Adoption<'_>, agents: &[Agent], services: &[Service]) -> Result<BTreeSet<String>> {
+pub(super) async fn find(
+    adoption: &Adoption<'_>,
+    agents: &[Agent],
+    services: &[Service],
+    all: &[Pod],
+) -> Result<BTreeSet<String>> {
     // A kernel without IPv6 lacks the second file.
     let tables = each(agents, |agent| agent.shell("cat /proc/net/tcp /proc/net/tcp6; true")).await?;
     let addresses = BTreeSet::from_iter(tables.iter().flat_map(|table| table.lines().filter_map(caller)));
 
     let client = &adoption.cluster.client;
-    let all = list(&Api::<Pod>::all(client.clone()), ListParams::default(), "pods").await?;
     let config_maps =
         list(&Api::<ConfigMap>::all(client.clone()), ListParams::default().limit(CONFIG_MAPS_AT_ONCE), "ConfigMaps")
             .await?;
@@ -44,6 +48,9 @@ pub(super) async fn find(adoption: &Adoption<'_>, agents: &[Agent], services: &[
         hosts.iter().find(|host| content.contains(*host))
     };
 
+    let is_own = |labels: &BTreeMap<String, String>| {
+        adoption.release.has(labels) || labels.get("app.kubernetes.io/name").is_some_and(|name| name == "lictor")
+    };
     for pod in all.iter().filter(|pod| !is_own(pod.labels())) {
         callers.extend(named_in(json!(pod.spec)).map(|host| format!("{} names {host}", workload(pod))));
     }
@@ -53,12 +60,6 @@ pub(super) async fn find(adoption: &Adoption<'_>, agents: &[Agent], services: &[
     }
 
     Ok(callers)
-}
-
-/// Whether an object is a part of Consul or of Lictor.
-fn is_own(labels: &BTreeMap<String, String>) -> bool {
-    let has = |key: &str, value: &str| labels.get(key).is_some_and(|label| label == value);
-    has("chart", "consul-helm") || has("app.kubernetes.io/name", "lictor")
 }
 
 fn workload(pod: &Pod) -> String {

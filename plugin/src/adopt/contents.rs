@@ -5,13 +5,17 @@ use std::fmt;
 use std::time::Duration;
 
 use lictor_client::{Client, ClientError};
+use lictor_operator::shared::SYNC_MARKER;
 use lictor_runtime::{Clock, SystemClock};
 use lictor_types::Timestamp;
 use lictor_types::reserved_keys::folder_of;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use super::agent::each;
+use super::listed;
 use super::locks::Session;
+use super::records::{Access, Registration, Service, Stored};
 use super::snapshot::{Key, Line, Snapshot};
 use crate::{Error, Result};
 
@@ -32,6 +36,10 @@ pub(super) enum Kind {
     Role,
     Token,
     Query,
+    ConfigEntry,
+    Intention,
+    AuthMethod,
+    BindingRule,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -56,55 +64,87 @@ pub(super) struct Contents {
     pub mesh_service: Option<String>,
     /// When Consul's tokens expire, by their accessors.
     pub expirations: BTreeMap<String, Timestamp>,
+    /// The rules of each policy, by its name.
+    pub policies: BTreeMap<String, String>,
+    pub instances: Vec<Instance>,
+}
+
+/// Where a service instance comes from.
+pub(super) struct Instance {
+    /// The name of its row.
+    pub row: String,
+    pub node: String,
+    pub service: String,
+    pub is_from_kubernetes: bool,
+}
+
+impl<T: Serialize> From<&Stored<T>> for Row {
+    fn from(stored: &Stored<T>) -> Self {
+        let mut content = json!(stored.fields);
+        content.sort_all_objects();
+
+        Self { content: content.to_string(), modify_index: stored.modify_index, ..Self::default() }
+    }
 }
 
 impl fmt::Display for Kind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&format!("{self:?}").to_lowercase())
+        match self {
+            Self::ConfigEntry => formatter.write_str("config entry"),
+            Self::AuthMethod => formatter.write_str("auth method"),
+            Self::BindingRule => formatter.write_str("binding rule"),
+            _ => formatter.write_str(&format!("{self:?}").to_lowercase()),
+        }
     }
 }
 
 impl Contents {
-    pub(super) async fn from_consul(snapshot: &Snapshot) -> Result<Self> {
-        Ok(Self::from_lines(snapshot.lines().await?))
+    /// The rows that `client` lists may be newer than `snapshot`.
+    pub(super) async fn from_consul(snapshot: &Snapshot, client: &Client) -> Result<Self> {
+        let (lines, listed) = tokio::try_join!(snapshot.lines(), listed::read(client))?;
+        Ok(Self::new(lines, listed))
     }
 
     pub(super) async fn read_consul(client: &Client) -> Result<Self> {
-        Self::from_consul(&Snapshot::save("Consul", client).await?).await
+        Self::from_consul(&Snapshot::save("Consul", client).await?, client).await
     }
 
     pub(super) async fn read_lictor(client: &Client) -> Result<Self> {
-        let mut lines = Snapshot::save("Lictor", client).await?.lines().await?;
+        let snapshot = Snapshot::save("Lictor", client).await?;
+        let (mut lines, listed) = tokio::try_join!(snapshot.lines(), listed::read(client))?;
 
         // Its snapshot lists only the IDs of these.
         let requests = lines.iter_mut().filter_map(|line| match line {
-            Line::Policy(policy) => Some((format!("/v1/acl/policy/{}", string(&policy["ID"])), policy)),
-            Line::Role(role) => Some((format!("/v1/acl/role/{}", string(&role["ID"])), role)),
-            Line::Token(token) => Some((format!("/v1/acl/token/{}", string(&token["AccessorID"])), token)),
+            Line::Policy(policy) => Some((Kind::Policy, &mut **policy)),
+            Line::Role(role) => Some((Kind::Role, &mut **role)),
+            Line::Token(token) => Some((Kind::Token, &mut **token)),
             _ => None,
         });
-        let complete = async |(path, object): (String, &mut Value)| {
+        let complete = async |(kind, object): (Kind, &mut Stored<Access>)| {
+            let path = format!("/v1/acl/{kind}/{}", object.fields.id);
             *object = match client.find_json(&path, &[]).await {
                 // It has expired, or was deleted after the snapshot.
-                Err(ClientError::Status { status: 403, body }) if body.contains("ACL not found") => Value::Null,
+                Err(ClientError::Status { status: 403, body }) if body.contains("ACL not found") => Stored::default(),
                 read => read.map_err(Error::during(format!("read {path} of Lictor")))?.0.unwrap_or_default(),
             };
             Ok(())
         };
         each(requests, complete).await?;
 
-        Ok(Self::from_lines(lines))
+        Ok(Self::new(lines, listed))
     }
 
-    fn from_lines(lines: Vec<Line>) -> Self {
-        let mut names = BTreeMap::new();
+    fn new(lines: Vec<Line>, listed: listed::Rows) -> Self {
+        let mut linkable = BTreeSet::new();
         for line in &lines {
-            if let Line::Policy(object) | Line::Role(object) = line {
-                names.insert(string(&object["ID"]).to_owned(), string(&object["Name"]).to_owned());
+            if let Line::Policy(object) | Line::Role(object) = line
+                && !is_of_operator(&object.fields.name)
+            {
+                linkable.insert(object.fields.id.clone());
             }
         }
 
-        let mut contents = Self::default();
+        let mut contents = Self { rows: listed.into_iter().collect(), ..Self::default() };
         for line in lines {
             match line {
                 Line::Index(index) => contents.index = index,
@@ -112,19 +152,19 @@ impl Contents {
                 Line::Session(session) => contents.holders.push(session),
                 Line::Registration(registration) => contents.add_registration(&registration),
                 // It is deleted with its session.
-                Line::Query(query) if !string(&query["Session"]).is_empty() => {}
-                Line::Query(query) => {
-                    let content = json!([query["Name"], query["Service"]["Service"]]);
-                    contents.add(Kind::Query, string(&query["ID"]), &query, content);
+                Line::Query(query) if !query.fields.session.is_empty() => {}
+                Line::Query(query) => contents.add(Kind::Query, &query.fields.id, &query),
+                Line::Policy(policy) if policy.fields.id.starts_with(BUILT_IN) => {}
+                Line::Policy(policy) => {
+                    contents.policies.insert(policy.fields.name.clone(), policy.fields.rules.clone());
+                    contents.add_access(Kind::Policy, *policy, &linkable);
                 }
-                Line::Policy(policy) if string(&policy["ID"]).starts_with(BUILT_IN) => {}
-                Line::Policy(policy) => contents.add_access(Kind::Policy, &policy, &names),
-                Line::Role(role) => contents.add_access(Kind::Role, &role, &names),
+                Line::Role(role) => contents.add_access(Kind::Role, *role, &linkable),
                 Line::Token(token) => {
-                    if let Some(time) = token["ExpirationTime"].as_u64().filter(|time| *time > 0) {
-                        contents.expirations.insert(string(&token["AccessorID"]).to_owned(), Timestamp(time));
+                    if let Some(time) = token.fields.expiration_time.as_u64().filter(|time| *time > 0) {
+                        contents.expirations.insert(token.fields.id.clone(), Timestamp(time));
                     }
-                    contents.add_access(Kind::Token, &token, &names);
+                    contents.add_access(Kind::Token, *token, &linkable);
                 }
             }
         }
@@ -163,85 +203,69 @@ impl Contents {
         }
     }
 
-    fn add_registration(&mut self, registration: &Value) {
-        let node = string(&registration["Node"]);
+    fn add_registration(&mut self, registration: &Stored<Registration>) {
+        let Registration { node, address, service, check } = &registration.fields;
 
-        if let Some(service) = registration.get("Service") {
+        if let Some(service) = service {
             self.add_service(node, service);
-        } else if let Some(check) = registration.get("Check") {
-            // A check's status changes by itself.
-            let id = format!("{} of {node}", string(&check["CheckID"]));
-            self.add(Kind::Check, &id, check, json!(string(&check["ServiceID"])));
+        } else if let Some(check) = check {
+            self.add(Kind::Check, &format!("{} of {node}", check.fields.id), check);
         } else {
-            self.add(Kind::Node, node, registration, registration["Address"].clone());
+            self.add(Kind::Node, node, &Stored { fields: address, modify_index: registration.modify_index });
         }
     }
 
-    fn add_service(&mut self, node: &str, service: &Value) {
-        // Each side's servers register themselves.
-        if service["Service"] == "consul" {
+    fn add_service(&mut self, node: &str, stored: &Stored<Service>) {
+        let Service { id, service, kind, address, meta, .. } = &stored.fields;
+        // Each side's servers register themselves, and Lictor's catalog sync writes its instances again.
+        if service == "consul" || meta.contains_key(SYNC_MARKER) {
             return;
         }
-        if !string(&service["Kind"]).is_empty() {
-            self.mesh_service = Some(string(&service["Service"]).to_owned());
+        if !kind.is_empty() {
+            self.mesh_service = Some(service.clone());
         }
 
-        let host = Some(string(&service["Address"])).filter(|host| !host.is_empty()).unwrap_or(node);
-        let id = format!("{} at {host}", string(&service["ID"]));
-        let meta = service["Meta"].as_object().cloned().unwrap_or_default();
-        let tags = Vec::from_iter(items(&service["Tags"]));
-        let port = service["Port"].as_u64().unwrap_or_default();
-        self.add(Kind::Service, &id, service, json!([service["Service"], port, tags, meta]));
+        let row = format!("{id} at {}", if address.is_empty() { node } else { address });
+        self.add(Kind::Service, &row, stored);
+
+        let is_from_kubernetes = meta.get("external-source").is_some_and(|source| source == "kubernetes");
+        self.instances.push(Instance { row, node: node.to_owned(), service: service.clone(), is_from_kubernetes });
     }
 
-    /// `linkable` has the name of each policy and role, by its ID.
-    fn add_access(&mut self, kind: Kind, object: &Value, linkable: &BTreeMap<String, String>) {
-        let is_own = |name: &str| OF_OPERATOR.iter().any(|prefix| name.starts_with(prefix));
-        let name = string(&object[if kind == Kind::Token { "AccessorID" } else { "Name" }]);
-        if name.is_empty() || is_own(name) {
+    /// `linkable` has the IDs of the policies and roles that are compared.
+    fn add_access(&mut self, kind: Kind, mut object: Stored<Access>, linkable: &BTreeSet<String>) {
+        let Access { id, name, policies, roles, .. } = &mut object.fields;
+        let name = if kind == Kind::Token { id.clone() } else { name.clone() };
+        if name.is_empty() || is_of_operator(&name) {
             return;
         }
 
-        let names = |list: &str, field: &str| {
-            let names = items(&object[list]).map(|link| string(&link[field])).filter(|name| !is_own(name));
-            BTreeSet::from_iter(names)
-        };
-        // A stored link keeps the name that its target once had, and outlives that target.
-        let links = |list: &str| {
-            let targets = items(&object[list]).filter_map(|link| linkable.get(string(&link["ID"])));
-            BTreeSet::from_iter(targets.map(String::as_str).filter(|name| !is_own(name)))
-        };
-        let grants = [
-            links("Policies"),
-            links("Roles"),
-            names("ServiceIdentities", "ServiceName"),
-            names("NodeIdentities", "NodeName"),
-            names("TemplatedPolicies", "TemplateName"),
-        ];
-        self.add(kind, name, object, json!([string(&object["SecretID"]), string(&object["Rules"]), grants]));
+        // A stored link outlives its target.
+        for links in [policies, roles] {
+            links.retain(|link| linkable.contains(&link.id));
+            links.sort();
+            links.dedup();
+        }
+        self.add(kind, &name, &object);
     }
 
-    fn add(&mut self, kind: Kind, name: &str, object: &Value, mut content: Value) {
-        content.sort_all_objects();
-        let modify_index = object["ModifyIndex"].as_u64().unwrap_or_default();
-        self.rows.insert((kind, name.to_owned()), Row { content: content.to_string(), modify_index, ..Row::default() });
+    fn add(&mut self, kind: Kind, name: &str, object: &Stored<impl Serialize>) {
+        self.rows.insert((kind, name.to_owned()), Row::from(object));
     }
 }
 
-pub(super) fn string(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
+fn is_of_operator(name: &str) -> bool {
+    OF_OPERATOR.iter().any(|prefix| name.starts_with(prefix))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     fn contents(lines: Value) -> Contents {
-        Contents::from_lines(serde_json::from_value(lines).unwrap())
+        Contents::new(serde_json::from_value(lines).unwrap(), Vec::new())
     }
 
     #[test]

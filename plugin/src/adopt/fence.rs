@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
-use kube::Api;
-use kube::api::Patch;
+use kube::api::{DeleteParams, Patch};
+use kube::{Api, Resource};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::agent::{Agent, each};
-use super::contents::string;
 use super::release::{ConfigDirectory, config_directory};
+use super::running::Member;
 use super::switch::{self, patch_params};
 use super::{Adoption, obstacles};
 use crate::output::some_of;
@@ -29,11 +29,6 @@ const LOOPBACK: &str = "127.0.0.1";
 /// How often an agent is sent the signal to stop, and how long it has to do so.
 const SIGNALS_MAX: usize = 3;
 const SIGNAL_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Whether any agent is fenced, or restarts.
-pub(super) async fn is_begun(agents: &[Agent]) -> bool {
-    !each(agents, Agent::is_fenced).await.is_ok_and(|fenced| !fenced.contains(&true))
-}
 
 /// Makes each server take a snapshot. It then restarts from that, instead of replaying its log after the election.
 pub(super) async fn shorten_restart(agents: &[Agent]) {
@@ -49,20 +44,24 @@ pub(super) async fn prepare(adoption: &Adoption<'_>, agents: &[Agent]) -> Result
     let server = Agent::server(agents)?;
     let config = adoption.until("Consul's configuration", async || server.config().await).await?;
 
+    let gossip = create_gossip_service(adoption).await?;
+
     // A quicker election shortens the interruption.
     let mut fence = json!({
         "addresses": {"http": LOOPBACK, "https": LOOPBACK, "grpc": LOOPBACK},
         "performance": {"raft_multiplier": 1},
+        "retry_join": [format!("{gossip}:{}", config.gossip_port)],
+        "retry_interval": "2s",
     });
     // An older Consul would not start with this key.
-    if config.get("GRPCTLSAddrs").is_some() {
+    if config.grpc_tls.is_some() {
         fence["addresses"]["grpc_tls"] = LOOPBACK.into();
     }
 
     let directories = each(agents, async |agent| directory(agent)).await?;
     write(adoption, directories.into_iter().map(|directory| directory.config_map), fence.to_string().into()).await?;
 
-    let agents = Agent::all(adoption).await?;
+    let agents = Agent::wait_for_all(adoption).await?;
     each(&agents, |agent| until_mounted(adoption, agent, true)).await?;
     Ok(agents)
 }
@@ -76,10 +75,9 @@ pub(super) async fn raise(adoption: &Adoption<'_>, agents: &[Agent]) -> Result<(
 /// Fails if Consul has a member that is not one of `agents`, and so may have accepted a write.
 pub(super) async fn verify(agents: &[Agent]) -> Result<()> {
     let configs = each(agents, Agent::config).await?;
-    let nodes = configs.iter().map(|config| string(&config["NodeName"]).to_owned()).collect();
-    let members: Vec<Value> = Agent::server(agents)?.get("/v1/agent/members").await?;
+    let members: Vec<Member> = Agent::server(agents)?.get("/v1/agent/members").await?;
 
-    match obstacles::of_members(&members, &nodes, &[]).pop() {
+    match obstacles::of_members(&members, &configs, &[]).pop() {
         Some(obstacle) => Err(Error::new(obstacle)),
         None => Ok(()),
     }
@@ -105,7 +103,39 @@ pub(super) async fn lift(adoption: &Adoption<'_>, config_maps: &BTreeSet<String>
     if !errors.is_empty() {
         return Err(Error::new(some_of(errors.into_iter().map(ToString::to_string))));
     }
-    until_led(adoption, Agent::server(&Vec::from_iter(results.into_iter().flatten()))?).await
+    until_led(adoption, Agent::server(&Vec::from_iter(results.into_iter().flatten()))?).await?;
+
+    let name = gossip_service(adoption);
+    let deleted = switch::services(adoption).delete(&name, &DeleteParams::default()).await;
+    match deleted.map_err(Error::during(format!("delete Service {name}"))) {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Replaced servers find each other through a Service, and their own will lead to Lictor. Returns the new one's host.
+async fn create_gossip_service(adoption: &Adoption<'_>) -> Result<String> {
+    let servers = &adoption.release.servers;
+    let name = gossip_service(adoption);
+    let selector = servers.spec.as_ref().map(|spec| &spec.selector.match_labels);
+    let service = json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {
+            "name": name,
+            "ownerReferences": [servers.owner_ref(&())],
+            "annotations": {"consul.hashicorp.com/service-sync": "false"},
+        },
+        "spec": {"clusterIP": "None", "publishNotReadyAddresses": true, "selector": selector},
+    });
+
+    let applied = switch::services(adoption).patch(&name, &patch_params(), &Patch::Apply(service)).await;
+    applied.map_err(Error::during(format!("create Service {name}")))?;
+    Ok(format!("{name}.{}.svc", adoption.release.namespace))
+}
+
+fn gossip_service(adoption: &Adoption<'_>) -> String {
+    format!("{}-fenced-consul", adoption.datacenter.names.name)
 }
 
 /// Waits until `agent` has the file of the fence, or lacks it.
@@ -130,7 +160,7 @@ async fn restart(adoption: &Adoption<'_>, agent: &Agent, is_fenced: bool) -> Res
     let signals = Mutex::new(Vec::<Instant>::new());
 
     let is_desired = async || {
-        if agent.is_fenced().await? == is_fenced {
+        if agent.config().await?.is_fenced() == is_fenced {
             return Ok(());
         }
 

@@ -4,7 +4,6 @@ use kube::api::{ApiResource, DynamicObject, ListParams, ObjectMeta};
 use kube::{Api, ResourceExt};
 use serde_json::Value;
 
-use super::contents::items;
 use crate::cluster::{Cluster, list};
 use crate::pods::qualified;
 use crate::{Error, Result};
@@ -53,7 +52,7 @@ pub(super) async fn controllers_of(cluster: &Cluster, kind: &str, object: &Objec
         };
 
         for application in list(&applications, ListParams::default(), "Argo CD's Applications").await? {
-            if items(&application.data["status"]["resources"]).any(is_object) {
+            if application.data["status"]["resources"].as_array().into_iter().flatten().any(is_object) {
                 controllers.push(of_argo(&application));
             }
         }

@@ -14,6 +14,8 @@ use crate::{Error, Result};
 
 /// A read of a key that does not exist returns the index of the last change of any key.
 const ABSENT_KEY: &str = "/v1/kv/lictor-adopt-absent";
+/// The anonymous token cannot read it, whatever the default policy.
+const MANAGEMENT_POLICY: &str = "/v1/acl/policy/00000000-0000-0000-0000-000000000001";
 /// How many keys are also read through both APIs.
 const SAMPLED_KEYS: usize = 8;
 
@@ -44,11 +46,11 @@ pub(super) async fn copy(
         adoption.progress("comparing both sides");
 
         // The restore has removed the management token for a moment, and a snapshot needs it.
-        let has_token = async || lictor.get::<serde_json::Value>("/v1/acl/token/self", &[]).await;
+        let has_token = async || lictor.get::<serde::de::IgnoredAny>(MANAGEMENT_POLICY, &[]).await;
         adoption.until("the management token", has_token).await?;
         adoption.until_saved("the imported state", async || Contents::read_lictor(&lictor.client).await).await
     };
-    let (imported, mut original) = tokio::try_join!(imported, Contents::from_consul(&snapshot))?;
+    let (imported, mut original) = tokio::try_join!(imported, Contents::from_consul(&snapshot, &consul.client))?;
 
     // A container in one of Consul's pods can write behind the fence.
     let index = original.index;

@@ -10,22 +10,19 @@ use kube::core::{Selector, SelectorExt};
 use lictor_crds::v1alpha1::Decision;
 use serde_json::{Value, json};
 
-use super::contents::string;
 use super::release::{self, Release};
+use super::running::{Member, Running};
 use crate::datacenter::Datacenter;
 use crate::output::some_of;
 use crate::pods;
-
-/// The status of a member that is alive.
-const ALIVE: u64 = 1;
 
 /// The pods that cannot be fenced.
 pub(super) fn of_pods(release: &Release, pods: &[Pod]) -> Vec<String> {
     let mut obstacles = Vec::new();
 
-    let replicas = release.servers.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+    let replicas = release.replicas();
     let servers = pods.iter().filter(|pod| release::is_server(pod)).count();
-    if servers != replicas as usize {
+    if servers != replicas {
         obstacles.push(format!("Consul has {servers} of {replicas} servers: wait until all run"));
     }
 
@@ -49,13 +46,15 @@ pub(super) fn of_pods(release: &Release, pods: &[Pod]) -> Vec<String> {
 }
 
 /// The members that could write past the fence, and that cannot join Lictor.
-pub(super) fn of_members(members: &[Value], nodes: &BTreeSet<String>, datacenters: &[String]) -> Vec<String> {
+pub(super) fn of_members(members: &[Member], agents: &[Running], datacenters: &[String]) -> Vec<String> {
     let mut obstacles = Vec::new();
 
-    let alive = members.iter().filter(|member| member["Status"] == ALIVE).map(|member| string(&member["Name"]));
-    let strangers = Vec::from_iter(alive.filter(|name| !nodes.contains(*name)));
-    if !strangers.is_empty() {
-        obstacles.push(format!("Consul has agents outside its release ({}): stop them first", some_of(strangers)));
+    let is_outside = |member: &&Member| member.is_alive() && !agents.iter().any(|agent| agent.node_name == member.name);
+    for Member { name, addr, .. } in members.iter().filter(is_outside) {
+        obstacles.push(format!(
+            "the agent {name} ({addr}) is outside the release, and cannot join Lictor: run 'consul leave' there, adopt, and \
+             then start Lictor with its configuration, as in \"Join a machine\" in the manual"
+        ));
     }
 
     if datacenters.len() > 1 {
@@ -66,22 +65,30 @@ pub(super) fn of_members(members: &[Value], nodes: &BTreeSet<String>, datacenter
 }
 
 /// The settings that the datacenter must share with Consul, whose running configuration is `config`.
-pub(super) fn of_settings(datacenter: &Datacenter, config: &Value) -> Vec<String> {
+pub(super) fn of_settings(datacenter: &Datacenter, config: &Running) -> Vec<String> {
     let mut obstacles = Vec::new();
 
-    let name = string(&config["Datacenter"]);
+    let name = config.datacenter.as_str();
     if name != datacenter.spec.datacenter {
         obstacles.push(format!("Consul's datacenter is {name}: create the ConsulDatacenter with that spec.datacenter"));
     }
 
-    let domain = string(&config["DNSDomain"]).trim_end_matches('.');
+    let domain = config.domain.trim_end_matches('.');
     if domain != "consul" {
         obstacles.push(format!("Consul's DNS domain is {domain}, and Lictor's is always consul"));
     }
 
-    // Consul 1.11 moved the field. A policy that cannot be read counts as deny.
-    let policy = config["ACLResolverSettings"].get("ACLDefaultPolicy").unwrap_or(&config["ACLDefaultPolicy"]);
-    let allows = config["ACLsEnabled"] == false || policy == "allow";
+    for (is_opened, what, patch) in [
+        (datacenter.spec.expose.http && !config.http.is_open(), "plain HTTP", json!({"expose": {"http": false}})),
+        (datacenter.spec.dns.enabled && !config.dns.is_open(), "DNS", json!({"dns": {"enabled": false}})),
+    ] {
+        if is_opened {
+            let fix = datacenter.patch_command(&patch);
+            obstacles.push(format!("Consul's servers serve no {what}, and the datacenter does: {fix}"));
+        }
+    }
+
+    let allows = config.allows_by_default();
     if allows != (datacenter.spec.acl.default_policy == Decision::Allow) {
         let policy = if allows { "allow" } else { "deny" };
         let fix = datacenter.patch_command(&json!({"acl": {"defaultPolicy": policy}}));
@@ -92,8 +99,13 @@ pub(super) fn of_settings(datacenter: &Datacenter, config: &Value) -> Vec<String
 }
 
 /// What the datacenter lacks to serve the ports of `services`.
-pub(super) fn of_services(datacenter: &Datacenter, release: &Release, services: &[Service]) -> BTreeSet<String> {
-    let Datacenter { spec, status, names, .. } = datacenter;
+pub(super) fn of_services(
+    datacenter: &Datacenter,
+    release: &Release,
+    services: &[Service],
+    server: &Running,
+) -> BTreeSet<String> {
+    let spec = &datacenter.spec;
     let mut obstacles = BTreeSet::new();
 
     for service in services {
@@ -104,13 +116,13 @@ pub(super) fn of_services(datacenter: &Datacenter, release: &Release, services: 
             }
         };
 
-        let mut has_tls = false;
         for target in release::target_ports(service) {
             match target.as_str() {
-                "8500" | "http" => require(spec.expose.http, "plain HTTP", json!({"expose": {"http": true}})),
-                "8501" | "https" => has_tls = true,
+                "8500" | "http" if server.http.is_open() => {
+                    require(spec.expose.http, "plain HTTP", json!({"expose": {"http": true}}))
+                }
                 // The servers' Service has these ports in every release.
-                "8600" | "dns-tcp" | "dns-udp" if name != release.servers.name_any() => {
+                "8600" | "dns-tcp" | "dns-udp" if server.dns.is_open() && name != release.servers.name_any() => {
                     require(spec.dns.enabled, "DNS", json!({"dns": {"enabled": true}}));
                 }
                 _ => {}
@@ -119,40 +131,9 @@ pub(super) fn of_services(datacenter: &Datacenter, release: &Release, services: 
         if name.ends_with("-ui") {
             require(spec.expose.ui, "the UI", json!({"expose": {"ui": true}}));
         }
-
-        if has_tls && name == release.servers.name_any() {
-            let host = format!("{name}.{}", names.namespace);
-            let mut extra = BTreeSet::from_iter(spec.tls.extra_names.iter().cloned());
-            let listed = extra.len();
-            extra.extend([name.clone(), host.clone(), format!("{host}.svc"), format!("{host}.svc.cluster.local")]);
-            require(extra.len() == listed, "HTTPS under its names", json!({"tls": {"extraNames": extra}}));
-        }
-
-        let trusted = release.ca.as_deref().map(str::trim);
-        if has_tls && !trusted.zip(status.server_ca.as_ref()).is_some_and(|(trusted, own)| own.contains(trusted)) {
-            obstacles.insert(format!(
-                "clients of HTTPS trust Consul's CA: put its tls.crt and tls.key, by default in {0}-ca-cert and \
-                 {0}-ca-key, into one Secret, and name that in spec.tls.caSecretName",
-                release.prefix()
-            ));
-        }
     }
 
     obstacles
-}
-
-/// Lictor's node agents serve only plain HTTP, at port 8500.
-pub(super) fn of_node_agents(pods: &[Pod]) -> Option<String> {
-    let agent = release::container(pods.iter().find(|pod| !release::is_server(pod))?)?;
-    let has_tls = agent.ports.iter().flatten().any(|port| port.name.as_deref() == Some("https"));
-
-    if !has_tls {
-        return None;
-    }
-
-    let fix = "point their clients at the servers' Service, register their services there, and only then disable client \
-               in the release, which deletes what the agents have registered";
-    Some(format!("Consul's node agents serve HTTPS, and Lictor's cannot: {fix}"))
 }
 
 /// The policies that protect or admit Consul's `pods` by labels that `lictor`, those of its servers, lack.
@@ -196,6 +177,15 @@ mod tests {
     use serde_json::from_value;
 
     use super::*;
+
+    #[test]
+    fn each_live_member_outside_the_release_is_named() {
+        let member = |(name, status)| from_value(json!({"Name": name, "Addr": "192.0.2.1", "Status": status})).unwrap();
+        let members = [("n1", 1), ("vm-1", 1), ("vm-2", 3)].map(member);
+        let obstacles = of_members(&members, &[from_value(json!({"NodeName": "n1"})).unwrap()], &[]);
+
+        assert!(matches!(&obstacles[..], [only] if only.contains("vm-1 (192.0.2.1)")), "{obstacles:?}");
+    }
 
     #[test]
     fn policy_that_would_miss_lictor_is_named() {

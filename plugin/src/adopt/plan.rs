@@ -3,22 +3,28 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use serde_json::Value;
 
 use super::agent::{Agent, each};
-use super::contents::{Contents, string};
+use super::catalog_sync::CatalogSync;
+use super::configuration::Configuration;
+use super::contents::Contents;
+use super::objects::Objects;
+use super::running::{Member, Running};
 use super::snapshot::{Inspection, Snapshot};
-use super::{Adoption, callers, definitions, gitops, locks, obstacles, overrides, registrations, replaced};
+use super::{
+    Adoption, callers, controllers, gitops, locks, obstacles, overrides, registrations, release, replaced, server_names,
+};
 use crate::cluster::list;
-use crate::output::{counted, some_of};
+use crate::output::counted;
 use crate::servers::Servers;
-use crate::{Error, Report, Result};
+use crate::{Report, Result};
 
+/// The target ports of a Service that Lictor serves, or that only Consul's agents used.
+const KNOWN_PORTS: [&str; 10] = ["8300", "8301", "8302", "8500", "8501", "8600", "http", "https", "dns-tcp", "dns-udp"];
 /// Even `connectInject.enabled` is part of the agents' pod template, and their data is in an `emptyDir` by default.
 const REPLACED_AGENTS: &str = "Warning: an upgrade of the release can replace its node agents, which then lose their \
     registered services. Set client.updateStrategy to \"type: OnDelete\" in the same upgrade. Where an agent must be \
@@ -28,10 +34,18 @@ const REPLACED_AGENTS: &str = "Warning: an upgrade of the release can replace it
 pub(super) struct Plan {
     /// Each with its heading.
     sections: Vec<(&'static str, Vec<String>)>,
-    obstacles: Vec<String>,
-    has_mesh: bool,
+    findings: Findings,
     has_node_agents: bool,
+    pub objects: Objects,
     pub lock_wait: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct Findings {
+    /// What a client can notice afterwards.
+    pub differences: BTreeSet<String>,
+    /// What prevents the adoption, each with its fix.
+    pub obstacles: BTreeSet<String>,
 }
 
 impl Plan {
@@ -40,51 +54,67 @@ impl Plan {
         datacenter.require_active()?;
 
         let pods = release.pods(cluster).await?;
-        let mut plan = Self { obstacles: obstacles::of_pods(release, &pods), ..Self::default() };
-        plan.obstacles.extend(obstacles::of_node_agents(&pods));
-        plan.has_node_agents = release.node_agents.is_some();
+        let mut plan = Self { has_node_agents: release.node_agents.is_some(), ..Self::default() };
+        plan.refuse(obstacles::of_pods(release, &pods));
         if !datacenter.is_observed || !datacenter.holds("Ready") {
-            plan.obstacles.push(format!("datacenter {datacenter} is not ready: {}", datacenter.message("Ready")));
+            plan.refuse([format!("datacenter {datacenter} is not ready: {}", datacenter.message("Ready"))]);
         }
         if plan.is_blocked() {
             return Ok(plan);
         }
 
-        let agents = Agent::all(adoption).await?;
-        let services = release.services(cluster).await?;
-        plan.obstacles.extend(obstacles::of_services(datacenter, release, &services));
-
         if !adoption.flags.ignore_network_policies {
             let api = Api::<NetworkPolicy>::all(cluster.client.clone());
             let policies = list(&api, ListParams::default(), "NetworkPolicies").await?;
-            plan.obstacles.extend(obstacles::of_policies(&policies, &pods, &datacenter.names.labels()));
+            plan.refuse(obstacles::of_policies(&policies, &pods, &datacenter.names.labels()));
         }
 
-        plan.obstacles.extend(overrides::obstacles(&agents).await?);
-        plan.add_consul(adoption, &agents, &services).await?;
-        plan.add_import(adoption, &agents).await?;
-        plan.add_interruptions(adoption, &agents, &services).await?;
-        plan.add_controllers(adoption).await?;
+        let agents = Agent::all(adoption).await?;
+        let configs = each(&agents, Agent::config).await?;
+        let services = release.services(cluster).await?;
+        plan.refuse(overrides::obstacles(&agents).await?);
+        plan.add_consul(adoption, &agents, &configs, &services).await?;
+
+        let all_pods = list(&Api::<Pod>::all(cluster.client.clone()), ListParams::default(), "pods").await?;
+        let mut callers = Vec::from_iter(callers::find(adoption, &agents, &services, &all_pods).await?);
+        callers.push("Clients of DNS are not seen, nor those whose address is in a Secret or an image.".to_owned());
+        plan.sections.push(("Callers", callers));
+
+        let configuration = Configuration::read(adoption, &agents, &mut plan.findings).await?;
+        plan.sections.push(("Configuration, for which Lictor's servers restart", configuration.lines.clone()));
+
+        let contents = plan.add_import(adoption, &agents).await?;
+        plan.add_server_names(adoption, &configs[..release.replicas()], &contents);
+
+        let deployments = controllers::deployments(adoption).await?;
+        controllers::review(&deployments, &all_pods, &mut plan.findings);
+        CatalogSync::find(&deployments).review(datacenter, &contents, &mut plan.findings);
+
+        plan.add_interruptions(&agents, &services);
+        plan.add_removal(adoption, &services, &all_pods).await?;
+        plan.add_commits(adoption, &configuration).await?;
         Ok(plan)
     }
 
     pub(super) fn is_blocked(&self) -> bool {
-        !self.obstacles.is_empty()
+        !self.findings.obstacles.is_empty()
+    }
+
+    /// Also for a run with `--yes`, whose user may not have read the plan.
+    pub(super) fn differences(&self) -> Vec<String> {
+        section("Different afterwards", &self.findings.differences)
     }
 
     pub(super) fn report(&self) -> Report {
-        let mut lines = Vec::new();
-        let obstacles = ("Do this first", self.obstacles.clone());
-
-        for (heading, items) in self.sections.iter().chain([&obstacles]).filter(|(_, items)| !items.is_empty()) {
-            lines.push(format!("{heading}:"));
-            lines.extend(items.iter().map(|item| format!("  {item}")));
-        }
+        let mut lines = Vec::from_iter(self.sections.iter().flat_map(|(heading, items)| section(heading, items)));
+        lines.extend(self.differences());
+        lines.extend(section("Do this first", &self.findings.obstacles));
 
         if self.is_blocked() {
             if self.has_node_agents {
                 lines.push(REPLACED_AGENTS.to_owned());
             }
+            lines.extend(self.objects.unprotected_definitions());
             lines.push("Nothing was changed.".to_owned());
             return Report::text(lines.join("\n")).with_code(2);
         }
@@ -92,74 +122,84 @@ impl Plan {
         Report::text(lines.join("\n"))
     }
 
-    async fn add_consul(&mut self, adoption: &Adoption<'_>, agents: &[Agent], services: &[Service]) -> Result<()> {
+    fn refuse(&mut self, obstacles: impl IntoIterator<Item = String>) {
+        self.findings.obstacles.extend(obstacles);
+    }
+
+    async fn add_consul(
+        &mut self,
+        adoption: &Adoption<'_>,
+        agents: &[Agent],
+        configs: &[Running],
+        services: &[Service],
+    ) -> Result<()> {
+        let Adoption { datacenter, release, .. } = adoption;
         let consul = Agent::server(agents)?;
-        let configs = each(agents, Agent::config).await?;
-        let nodes = configs.iter().map(|config| string(&config["NodeName"]).to_owned()).collect();
-        let members: Vec<Value> = consul.get("/v1/agent/members").await?;
+        let members: Vec<Member> = consul.get("/v1/agent/members").await?;
         let datacenters: Vec<String> = consul.get("/v1/catalog/datacenters").await?;
 
         let config = &configs[0];
-        self.obstacles.extend(obstacles::of_members(&members, &nodes, &datacenters));
-        self.obstacles.extend(obstacles::of_settings(&adoption.datacenter, config));
+        self.refuse(obstacles::of_members(&members, configs, &datacenters));
+        self.refuse(obstacles::of_settings(datacenter, config));
+        self.refuse(obstacles::of_services(datacenter, release, services, config));
+
+        for (agent, own) in agents.iter().zip(configs) {
+            // Lictor's servers decide every request, so all agents have their policy.
+            if config.allows_by_default() && !own.allows_by_default() {
+                self.refuse([format!(
+                    "pod {} denies by default, unlike the servers: give all one policy",
+                    agent.name()
+                )]);
+            } else if own.allows_by_default() != config.allows_by_default() {
+                self.findings.differences.insert("/v1/agent at the nodes needs a token, as at the servers".to_owned());
+            }
+        }
 
         let servers = agents.iter().filter(|agent| agent.is_server()).count();
-        let found = format!(
+        let mut lines = vec![format!(
             "the release {} with Consul {}: {}, {}, ACLs {}",
-            adoption.release.name,
-            string(&config["Version"]),
+            release.name,
+            config.version,
             counted(servers, "server"),
             counted(agents.len() - servers, "node agent"),
-            if config["ACLsEnabled"] == true { "on" } else { "off" }
-        );
-        let address = |service: &Service| {
-            let address = service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()).filter(|ip| *ip != "None");
-            format!("Service {} ({}), which will lead to Lictor", service.name_any(), address.unwrap_or("headless"))
-        };
-        self.sections.push(("Found", [found].into_iter().chain(services.iter().map(address)).collect()));
+            if config.has_acls() { "on" } else { "off" }
+        )];
 
-        let mut callers = Vec::from_iter(callers::find(adoption, agents, services).await?);
-        callers.push("Clients of DNS are not seen, nor those whose address is in a Secret or an image.".to_owned());
-        self.sections.push(("Callers", callers));
+        for service in services {
+            let name = service.name_any();
+            let address = service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()).filter(|ip| *ip != "None");
+            lines.push(format!("Service {name} ({}), which will lead to Lictor", address.unwrap_or("headless")));
+
+            for port in release::target_ports(service).filter(|port| !KNOWN_PORTS.contains(&port.as_str())) {
+                self.findings.differences.insert(format!("port {port} behind Service {name} is closed"));
+            }
+        }
+
+        self.sections.push(("Found", lines));
         Ok(())
     }
 
-    async fn add_import(&mut self, adoption: &Adoption<'_>, agents: &[Agent]) -> Result<()> {
+    /// Returns what Consul stores.
+    async fn add_import(&mut self, adoption: &Adoption<'_>, agents: &[Agent]) -> Result<Contents> {
         let Adoption { cluster, datacenter, flags, .. } = adoption;
         let consul = Agent::leader(agents).await?;
         let snapshot = Snapshot::save("Consul", &consul.client).await?;
         let (Inspection { restore: mut lines, obstacles }, contents) =
-            tokio::try_join!(snapshot.inspect(), Contents::from_consul(&snapshot))?;
-        self.obstacles.extend(obstacles.iter().map(|row| format!("change in Consul what cannot be imported: {row}")));
+            tokio::try_join!(snapshot.inspect(), Contents::from_consul(&snapshot, &consul.client))?;
+        self.refuse(obstacles.iter().map(|row| format!("change in Consul what cannot be imported: {row}")));
 
         if let Some(name) = &contents.mesh_service {
-            self.has_mesh = true;
-            self.obstacles
-                .push(format!("Consul has a mesh ({name}): follow \"Replace consul-k8s\" in the manual instead"));
+            self.refuse([format!("Consul has a mesh ({name}): follow \"Replace consul-k8s\" in the manual instead")]);
         }
 
-        match registrations::read_all(agents).await {
-            Ok(all) => {
-                let count = all.iter().flat_map(|of_agent| of_agent.ids()).count();
-                lines.push(format!("Registered again with Lictor's agents: {count} services and checks"));
-
-                let scripts = Vec::from_iter(all.iter().flat_map(|of_agent| of_agent.scripts()));
-                if !scripts.is_empty() {
-                    self.obstacles
-                        .push(format!("Lictor's agents run no script: replace the checks {}", some_of(scripts)));
-                }
-            }
-            Err(error) => self.obstacles.push(error.to_string()),
-        }
-
-        // Consul hides whether an agent has one.
-        if consul.config().await?["ACLsEnabled"] == true {
-            lines.push("Left out: the agents' default tokens. A request without a token is anonymous.".to_owned());
-        }
+        let all = each(agents, registrations::read).await?;
+        self.refuse(each(all.iter().zip(agents), |(of_agent, agent)| of_agent.obstacles(agent)).await?.concat());
+        let count = all.iter().flat_map(|of_agent| of_agent.ids()).count();
+        lines.push(format!("Registered again with Lictor's agents: {count} services and checks"));
 
         match locks::wait(&contents.holders, flags.lock_wait) {
             Ok(wait) => self.lock_wait = wait,
-            Err(error) => self.obstacles.push(error.to_string()),
+            Err(error) => self.refuse([error.to_string()]),
         }
 
         let own = replaced::describe(&Servers::connect(cluster, datacenter).await?).await?;
@@ -167,22 +207,30 @@ impl Plan {
             if flags.replace {
                 lines.push(format!("Deleted from {datacenter}: {own}"));
             } else {
-                self.obstacles
-                    .push(format!("the import would delete what {datacenter} has ({own}): allow that with --replace"));
+                self.refuse([format!(
+                    "the import would delete what {datacenter} has ({own}): allow that with --replace"
+                )]);
             }
         }
 
         self.sections.push(("Import", lines));
-        Ok(())
+        Ok(contents)
     }
 
-    async fn add_interruptions(
-        &mut self,
-        adoption: &Adoption<'_>,
-        agents: &[Agent],
-        services: &[Service],
-    ) -> Result<()> {
-        let Adoption { cluster, release, .. } = adoption;
+    fn add_server_names(&mut self, adoption: &Adoption<'_>, servers: &[Running], contents: &Contents) {
+        let old = adoption.release.servers.name_any();
+        let new = adoption.datacenter.names.server();
+        self.findings.differences.insert(format!(
+            "the servers are named {new}-N and have other addresses; names such as {old}-0.{old} stop resolving"
+        ));
+
+        let successors = (0..adoption.datacenter.spec.servers.replicas).map(|ordinal| format!("{new}-{ordinal}"));
+        let renamed = Vec::from_iter(servers.iter().cycle().map(|server| server.node_name.clone()).zip(successors));
+        let allows_by_default = servers.iter().all(Running::allows_by_default);
+        server_names::review(&contents.policies, &renamed, allows_by_default, &mut self.findings);
+    }
+
+    fn add_interruptions(&mut self, agents: &[Agent], services: &[Service]) {
         let mut lines = vec!["Every request fails from the restart of Consul's pods until the switch.".to_owned()];
 
         if !self.lock_wait.is_zero() {
@@ -201,43 +249,28 @@ impl Plan {
         let is_headless =
             |service: &&Service| service.spec.as_ref().is_some_and(|spec| spec.cluster_ip.as_deref() == Some("None"));
         for name in services.iter().filter(is_headless).map(ResourceExt::name_any) {
-            lines.push(format!(
-                "Clients of {name} also wait for their DNS cache. Names such as {name}-0.{name} stop resolving."
-            ));
+            lines.push(format!("Clients of {name} also wait for their DNS cache."));
         }
+
+        self.sections.push(("Interrupted", lines));
+    }
+
+    async fn add_removal(&mut self, adoption: &Adoption<'_>, services: &[Service], all_pods: &[Pod]) -> Result<()> {
+        let release = &adoption.release;
+        self.objects = Objects::read(adoption, services, all_pods).await?;
+        let mut lines = self.objects.lines();
 
         let retention =
             release.servers.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
         if retention.is_some_and(|policy| policy.when_deleted.as_deref() == Some("Delete")) {
-            lines.push(
-                "Removing Consul later deletes its volumes, by its persistentVolumeClaimRetentionPolicy.".to_owned(),
-            );
+            lines.push("Deleted: the servers' volumes, by their persistentVolumeClaimRetentionPolicy".to_owned());
         }
 
-        let deployments = Api::<Deployment>::namespaced(cluster.client.clone(), &release.namespace);
-        let others = list(&deployments, ListParams::default().labels(&release.selector()), "Deployments").await?;
-        let unprotected = definitions::obstacle(adoption).await?;
-        let may_disable_injector = unprotected.is_none() && !self.has_mesh;
-        self.obstacles.extend(unprotected);
-
-        // Without Consul it fails, and its webhook then rejects every new pod, those of Lictor's node agents too.
-        if let Some(injector) = others.iter().find(|other| other.name_any().contains("-connect-injector")) {
-            let fix = if may_disable_injector {
-                "upgrade the release with connectInject.enabled: false"
-            } else {
-                "leave it until the rest is done, and read the plan again"
-            };
-            self.obstacles.push(format!("{} needs Consul: {fix}", injector.name_any()));
-        } else if !others.is_empty() {
-            let names = some_of(others.iter().map(ResourceExt::name_any));
-            lines.push(format!("These parts of the release need Consul, and stop working: {names}."));
-        }
-
-        self.sections.push(("Interrupted", lines));
+        self.sections.push(("When you remove Consul", lines));
         Ok(())
     }
 
-    async fn add_controllers(&mut self, adoption: &Adoption<'_>) -> Result<()> {
+    async fn add_commits(&mut self, adoption: &Adoption<'_>, configuration: &Configuration) -> Result<()> {
         let Adoption { cluster, datacenter, release, .. } = adoption;
         let mut commits = BTreeSet::new();
 
@@ -249,22 +282,35 @@ impl Plan {
             ));
         }
 
-        // The command changes the datacenter only for its node agents.
-        let mut of_lictor = Vec::new();
+        let mut patch = configuration.patch(datacenter);
         if release.node_agents.is_some() {
-            let resource = cluster.datacenter_api(&release.namespace).get(&datacenter.names.name).await;
-            let resource = resource.map_err(Error::during(format!("read ConsulDatacenter {datacenter}")))?;
-            of_lictor = gitops::controllers_of(cluster, "ConsulDatacenter", &resource.metadata).await?;
-            commits.insert("Set spec.nodeAgents.enabled: true where the ConsulDatacenter is defined.".to_owned());
+            patch.get_or_insert_default()["nodeAgents"]["enabled"] = true.into();
+        }
+
+        let mut of_lictor = Vec::new();
+        if let Some(patch) = patch {
+            of_lictor =
+                gitops::controllers_of(cluster, "ConsulDatacenter", &adoption.read_datacenter().await?.metadata)
+                    .await?;
+            commits.insert(format!("Merge this into the spec, where the ConsulDatacenter is defined: {patch}"));
         }
 
         for controller in of_consul.into_iter().chain(of_lictor) {
             if let Some(command) = controller.suspend {
-                self.obstacles.push(format!("{} would revert the switch: {command}", controller.name));
+                self.refuse([format!("{} would revert the switch: {command}", controller.name)]);
             }
         }
 
         self.sections.push(("Commit afterwards", commits.into_iter().collect()));
         Ok(())
     }
+}
+
+/// Without items it has no heading either.
+fn section<'a>(heading: &str, items: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    let mut lines = Vec::from_iter(items.into_iter().map(|item| format!("  {item}")));
+    if !lines.is_empty() {
+        lines.insert(0, format!("{heading}:"));
+    }
+    lines
 }

@@ -9,9 +9,10 @@ use kube::api::PostParams;
 use kube::{Api, ResourceExt};
 use serde::{Deserialize, Serialize};
 
-use super::Adoption;
+use super::catalog_sync::CatalogSync;
 use super::registrations::Registrations;
 use super::release::{Release, config_directory, leads_only_to_node_agents};
+use super::{Adoption, controllers};
 use crate::cluster::Cluster;
 use crate::datacenter::Datacenter;
 use crate::{Error, Result};
@@ -45,6 +46,14 @@ pub(super) struct Record {
     /// Those that get the fence.
     pub config_maps: BTreeSet<String>,
     pub registrations: Vec<Registrations>,
+    /// Whether the datacenter's configuration and the rehearsal are still due. Release 0.5.0 wrote none of the following.
+    #[serde(default)]
+    pub needs_preparation: bool,
+    /// The Deployments that are stopped, by name.
+    #[serde(default)]
+    pub controllers: BTreeMap<String, controllers::Original>,
+    #[serde(default)]
+    pub catalog_sync: CatalogSync,
     /// Of the Secret. A second command that runs meanwhile fails at its next write.
     #[serde(skip)]
     resource_version: Option<String>,
@@ -101,6 +110,11 @@ impl Record {
             self.services.insert(name, original);
         }
 
+        let deployments = controllers::deployments(adoption).await?;
+        self.controllers = controllers::originals(&deployments);
+        self.catalog_sync = CatalogSync::find(&deployments);
+
+        self.needs_preparation = true;
         self.config_maps = pods.iter().filter_map(config_directory).map(|directory| directory.config_map).collect();
         self.registrations.clear();
         self.lock_wait = lock_wait;

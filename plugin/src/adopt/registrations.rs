@@ -2,24 +2,24 @@
 //!
 //! Consul's API does not return a check's definition or a token, so they are read from the agent's data directory.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt};
-use lictor_client::Client;
+use lictor_client::{Client, ClientError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::agent::{Agent, each};
-use super::contents::string;
-use super::{Adoption, switch};
-use crate::output::some_of;
-use crate::servers::{self, Servers, failed};
+use super::{Adoption, nodes, switch};
+use crate::servers::{self, Servers};
 use crate::{Error, Result};
 
 /// Those of one agent.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Registrations {
-    /// The agent's name in the catalog.
+    /// The node that has its services in Lictor's catalog until they are registered again.
     node: String,
     /// The Kubernetes node of a node agent; `None` for a server.
     host: Option<String>,
@@ -35,90 +35,168 @@ struct Request {
     token: String,
 }
 
+/// A file in an agent's data directory. A definition is passed on with whatever fields its release of Consul has.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct File {
+    #[serde(default)]
+    token: String,
+    service: Option<Map<String, Value>>,
+    check: Option<Check>,
+    chk_type: Option<Map<String, Value>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Check {
+    #[serde(rename = "CheckID")]
+    id: String,
+    #[serde(rename = "ServiceID")]
+    service_id: String,
+    name: String,
+    notes: String,
+    status: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Verdict {
+    allow: bool,
+}
+
+impl Request {
+    fn field(&self, name: &str) -> &str {
+        self.body[name].as_str().unwrap_or_default()
+    }
+
+    fn is_service(&self) -> bool {
+        self.path.ends_with("/service/register")
+    }
+
+    async fn send(&self, client: &Client) -> Result<(), ClientError> {
+        // The agent keeps the token for the catalog, so it must not get a stronger one.
+        let mut query = Vec::from_iter(Some(("token", self.token.as_str())).filter(|_| !self.token.is_empty()));
+
+        // A program that has registered since the switch has the newer definition.
+        let list = if self.is_service() { "/v1/agent/services" } else { "/v1/agent/checks" };
+        if client.get_json::<Map<String, Value>>(list, &query).await?.0.contains_key(self.field("ID")) {
+            return Ok(());
+        }
+
+        if self.path.contains("/maintenance") {
+            query.extend([("enable", "true"), ("reason", self.field("Notes"))]);
+        }
+        client.put_bytes(&self.path, &query, self.body.to_string().into()).await.map(drop)
+    }
+}
+
 impl Registrations {
     /// Those of its services and checks.
     pub(super) fn ids(&self) -> impl Iterator<Item = &str> {
-        self.requests.iter().map(|request| string(&request.body["ID"]))
+        self.requests.iter().map(|request| request.field("ID"))
     }
 
-    /// The checks that run a command in Consul's container.
-    pub(super) fn scripts(&self) -> impl Iterator<Item = &str> {
-        let is_script = |request: &&Request| request.body["ScriptArgs"].as_array().is_some_and(|args| !args.is_empty());
-        self.requests.iter().filter(is_script).map(|request| string(&request.body["ID"]))
+    /// What would be rejected after the switch. `agent` is the one that has them.
+    pub(super) async fn obstacles(&self, agent: &Agent) -> Result<Vec<String>> {
+        let has_acls = agent.config().await?.has_acls();
+        let mut obstacles = Vec::new();
+
+        for request in &self.requests {
+            let subject = format!("{} at pod {}", request.field("ID"), agent.name());
+            if request.body["ScriptArgs"].as_array().is_some_and(|args| !args.is_empty()) {
+                obstacles.push(format!("Lictor's agents run no script: replace the check {subject}"));
+            }
+            if has_acls && !self.is_allowed(request, agent).await? {
+                obstacles.push(format!(
+                    "the token of {subject} is deleted or lacks its right: register it again with a valid one"
+                ));
+            }
+        }
+        Ok(obstacles)
     }
 
-    async fn send(&self, client: &Client, agent: &str) -> Result<()> {
+    async fn is_allowed(&self, request: &Request, agent: &Agent) -> Result<bool> {
+        let service_id = request.field(if request.is_service() { "ID" } else { "ServiceID" });
+        let service = self.requests.iter().find(|other| other.is_service() && other.field("ID") == service_id);
+        let rights = match service {
+            Some(service) => json!([{"Resource": "service", "Segment": service.field("Name"), "Access": "write"}]),
+            None if service_id.is_empty() => json!([{"Resource": "node", "Segment": self.node, "Access": "write"}]),
+            // The service is from a configuration file, so only the token's existence is checked.
+            None => json!([]),
+        };
+
+        let operation = format!("try the token of {} at pod {}", request.field("ID"), agent.name());
+        let response =
+            match agent.client_with(&request.token)?.post_json("/v1/internal/acl/authorize", &[], &rights).await {
+                Err(ClientError::Status { status: 403, .. }) => return Ok(false),
+                response => response.map_err(Error::during(&operation))?,
+            };
+        let verdicts: Option<Vec<Verdict>> = serde_json::from_slice(&response).map_err(Error::during(&operation))?;
+        Ok(verdicts.iter().flatten().all(|verdict| verdict.allow))
+    }
+
+    /// Moves its services in the imported catalog to an interim node.
+    pub(super) async fn vacate(&mut self, lictor: &Servers) -> Result<()> {
+        nodes::vacate(lictor, &self.node).await?;
+        self.node = nodes::interim_name(&self.node);
+        Ok(())
+    }
+
+    /// Returns the requests that `agent` has rejected, each with the cause. They hold up no other.
+    async fn send(&self, client: &Client, agent: &str) -> Result<Vec<String>> {
         // The pod's readiness probe would show this up to 10 s later.
         let leader = client.get_json::<String>("/v1/status/leader", &[]).await;
         if leader.map_err(Error::during(format!("reach {agent}")))?.0.is_empty() {
             return Err(Error::new(format!("{agent} has no leader")));
         }
 
-        for Request { path, body, token } in &self.requests {
-            // The agent keeps the token for the catalog, so it must not get a stronger one.
-            let mut query = Vec::from_iter(Some(("token", token.as_str())).filter(|_| !token.is_empty()));
-
-            // A program that has registered since the switch has the newer definition.
-            let list = if path.ends_with("/service/register") { "/v1/agent/services" } else { "/v1/agent/checks" };
-            let listed = client.get_json::<Map<String, Value>>(list, &query).await;
-            if listed.map_err(Error::during(format!("read {list} of {agent}")))?.0.contains_key(string(&body["ID"])) {
+        let mut rejections = Vec::new();
+        let mut rejected_services = BTreeSet::new();
+        for request in &self.requests {
+            let id = request.field("ID");
+            if rejected_services.contains(request.field("ServiceID")) {
                 continue;
             }
 
-            if path.contains("/maintenance") {
-                query.push(("enable", "true"));
+            match request.send(client).await {
+                Err(ClientError::Status { status: 400 | 403 | 404 | 413, body }) => {
+                    rejections.push(format!("{id} at pod {agent}: {}", body.trim()));
+                    if request.is_service() {
+                        rejected_services.insert(id);
+                    }
+                }
+                sent => sent.map_err(Error::during(format!("register {id} with {agent}")))?,
             }
-
-            let sent = client.put_bytes(path, &query, body.to_string().into()).await;
-            sent.map_err(Error::during(format!("register {} with {agent}", body["ID"])))?;
         }
-        Ok(())
+        Ok(rejections)
     }
 }
 
-pub(super) async fn read_all(agents: &[Agent]) -> Result<Vec<Registrations>> {
-    each(agents, read).await
-}
-
-async fn read(agent: &Agent) -> Result<Registrations> {
+/// Definitions in configuration files are not among them: they move with that configuration.
+pub(super) async fn read(agent: &Agent) -> Result<Registrations> {
     let config = agent.config().await?;
-    let script = format!(
-        r#"cd '{}' && for file in services/* checks/*; do [ ! -f "$file" ] || cat "$file" || exit; done"#,
-        string(&config["DataDir"])
-    );
-    let (files, services, checks) = tokio::try_join!(
-        agent.shell(&script),
-        agent.get::<Map<String, Value>>("/v1/agent/services"),
-        agent.get::<Value>("/v1/agent/checks"),
-    )?;
+    let directories = ["services", "checks"].map(|name| format!("{}/{name}", config.data_dir));
+    let directories = directories.each_ref().map(String::as_str);
+    let (files, checks) = tokio::try_join!(agent.files(&directories), agent.get("/v1/agent/checks"))?;
 
     let mut requests = Vec::new();
-    for file in serde_json::Deserializer::from_str(&files).into_iter::<Value>() {
+    for (path, content) in files.iter().filter(|(path, _)| !path.ends_with(".tmp")) {
         // The parser's error could quote a token.
-        let file = file.map_err(|_| Error::new(format!("pod {} has an unreadable registration", agent.name())))?;
-        requests.push(request(file, &checks, config["ACLsEnabled"] == true));
-    }
-
-    let is_stored = |id: &&String| requests.iter().any(|request| request.body["ID"] == **id);
-    let configured = Vec::from_iter(services.keys().filter(|id| !is_stored(id)));
-    if !configured.is_empty() {
-        return Err(Error::new(format!(
-            "pod {} has services from its configuration files ({}): register them through the API instead",
-            agent.name(),
-            some_of(configured)
-        )));
+        let file = serde_json::from_str(content)
+            .map_err(|_| Error::new(format!("{path} of pod {} is unreadable", agent.name())))?;
+        requests.push(request(file, &checks, config.has_acls()));
     }
 
     let host = Some(agent.host()).filter(|_| !agent.is_server());
-    Ok(Registrations { node: string(&config["NodeName"]).to_owned(), host, requests })
+    Ok(Registrations { node: config.node_name, host, requests })
 }
 
 /// The request that creates what a file of Consul's has. `checks` are the agent's, with their current status.
-fn request(mut file: Value, checks: &Value, has_acls: bool) -> Request {
-    // Without ACLs, Consul ignores a token, which Lictor would reject.
-    let token = if has_acls { string(&file["Token"]).to_owned() } else { String::new() };
+fn request(file: File, checks: &BTreeMap<String, Check>, has_acls: bool) -> Request {
+    // Without ACLs, Consul ignores a token.
+    let token = if has_acls { file.token } else { String::new() };
 
-    if let Value::Object(mut service) = file["Service"].take() {
+    if let Some(mut service) = file.service {
         for of_catalog in ["CreateIndex", "ModifyIndex", "PeerName", "Proxy", "Connect"] {
             service.remove(of_catalog);
         }
@@ -128,59 +206,57 @@ fn request(mut file: Value, checks: &Value, has_acls: bool) -> Request {
         return Request { path: "/v1/agent/service/register".to_owned(), body: service.into(), token };
     }
 
-    let check = file["Check"].take();
-    let id = string(&check["CheckID"]);
-    let Value::Object(mut definition) = file["ChkType"].take() else {
+    let Check { id, service_id, name, notes, .. } = file.check.unwrap_or_default();
+    let path = match (&file.chk_type, service_id.as_str()) {
+        (Some(_), _) => "/v1/agent/check/register".to_owned(),
         // Only maintenance has no definition.
-        let path = match string(&check["ServiceID"]) {
-            "" => "/v1/agent/maintenance".to_owned(),
-            service => format!("/v1/agent/service/maintenance/{}", lictor_client::encode_id(service)),
-        };
-        return Request { path, body: json!({"ID": id}), token };
+        (None, "") => "/v1/agent/maintenance".to_owned(),
+        (None, service) => format!("/v1/agent/service/maintenance/{}", lictor_client::encode_id(service)),
     };
 
-    definition.retain(|field, _| !["CheckID", "ProxyHTTP", "ProxyGRPC"].contains(&field.as_str()));
-    let mut body = Value::Object(definition);
-    body["ID"] = id.into();
-    body["Status"] = checks[id]["Status"].clone();
-    for field in ["Name", "Notes", "ServiceID"] {
-        body[field] = check[field].clone();
+    let mut body = file.chk_type.unwrap_or_default();
+    body.retain(|field, _| !["CheckID", "ProxyHTTP", "ProxyGRPC"].contains(&field.as_str()));
+    let status = checks.get(&id).map(|check| check.status.clone()).unwrap_or_default();
+    for (field, value) in [("ID", id), ("Name", name), ("Notes", notes), ("ServiceID", service_id), ("Status", status)]
+    {
+        body.insert(field.to_owned(), value.into());
     }
 
-    Request { path: "/v1/agent/check/register".to_owned(), body, token }
+    Request { path, body: body.into(), token }
 }
 
-/// Registers everything with the agent of Lictor that has taken each one's place, and removes Consul's nodes.
-pub(super) async fn move_to_lictor(adoption: &Adoption<'_>, all: &[Registrations]) -> Result<()> {
+/// Registers everything with the agent of Lictor that has taken each one's place, and removes the interim nodes.
+/// Returns the rejections.
+pub(super) async fn move_to_lictor(adoption: &Adoption<'_>, all: &[Registrations]) -> Result<Vec<String>> {
     let Adoption { cluster, datacenter, .. } = adoption;
-    let lictor = Servers::connect(cluster, datacenter).await?;
+    let lictor = adoption.lictor().await?;
 
     let move_one = async |(number, registrations): (usize, &Registrations)| {
         let attempt = async || {
             let pod = match &registrations.host {
-                Some(host) if is_removed(adoption, host).await? => return Ok(()),
+                Some(host) if is_removed(adoption, host).await? => return Ok(Vec::new()),
                 Some(host) => pod_on(switch::lictor_agents(adoption).await?, host)?.name_any(),
                 None => format!("{}-{}", datacenter.names.server(), number % datacenter.spec.servers.replicas as usize),
             };
             let agent = Servers::connect_to(cluster, servers::remote(datacenter, Some(pod.clone())), None).await?;
             registrations.send(&agent.client, &pod).await
         };
-        adoption.until(&format!("the successor of {}", registrations.node), attempt).await?;
+        let rejections = adoption.until(&format!("the successor of {}", registrations.node), attempt).await?;
 
-        let node = json!({"Node": registrations.node}).to_string();
-        let removed = lictor.client.put_bytes("/v1/catalog/deregister", &[], node.into()).await;
-        removed.map(drop).map_err(failed("deregister a node of Consul"))
+        adoption.until("Lictor's servers", async || nodes::remove(&lictor, &registrations.node).await).await?;
+        Ok(rejections)
     };
-    each(all.iter().enumerate(), move_one).await.map(drop)
+    Ok(each(all.iter().enumerate(), move_one).await?.concat())
 }
 
 /// Registers everything with the new pods of Consul's node agents. Its servers still have theirs.
-pub(super) async fn move_to_consul(adoption: &Adoption<'_>, all: &[Registrations]) -> Result<()> {
+/// Returns the rejections.
+pub(super) async fn move_to_consul(adoption: &Adoption<'_>, all: &[Registrations]) -> Result<Vec<String>> {
     let move_one = async |registrations: &Registrations| {
-        let Some(host) = &registrations.host else { return Ok(()) };
+        let Some(host) = &registrations.host else { return Ok(Vec::new()) };
         let attempt = async || {
             if is_removed(adoption, host).await? {
-                return Ok(());
+                return Ok(Vec::new());
             }
 
             let mut pods = adoption.release.pods(adoption.cluster).await?;
@@ -191,7 +267,7 @@ pub(super) async fn move_to_consul(adoption: &Adoption<'_>, all: &[Registrations
         };
         adoption.until(&format!("Consul's agent on node {host}"), attempt).await
     };
-    each(all, move_one).await.map(drop)
+    Ok(each(all, move_one).await?.concat())
 }
 
 /// Whether the node `host` has left the cluster, and its services with it.
@@ -205,4 +281,34 @@ fn pod_on(pods: Vec<Pod>, host: &str) -> Result<Pod> {
     let pod = pods.into_iter().find(|pod| is_on_host(pod) && pod.metadata.deletion_timestamp.is_none());
 
     pod.ok_or_else(|| Error::new(format!("node {host} has no agent")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn rejected_service_holds_up_no_other_request() {
+        let files = [
+            json!({"Service": {"ID": "web-1", "Service": "web"}}),
+            json!({"Check": {"CheckID": "of-web", "ServiceID": "web-1"}}),
+            json!({"Check": {"CheckID": "disk"}, "ChkType": {"TTL": 1}}),
+            json!({"Check": {"CheckID": "_node_maintenance"}}),
+        ];
+        let requests = files.map(|file| request(serde_json::from_value(file).unwrap(), &BTreeMap::new(), true));
+        let registrations = Registrations { node: "n1".into(), host: None, requests: requests.into() };
+
+        // Every other path gets 404.
+        let served = [
+            ("status/leader", r#""a""#),
+            ("agent/services", "{}"),
+            ("agent/checks", "{}"),
+            ("agent/check/register", ""),
+        ];
+        let agent =
+            Servers::fake(served.into_iter().map(|(path, body)| (format!("/v1/{path}"), body.into())).collect());
+
+        let rejections = registrations.send(&agent.client, "p").await.unwrap();
+        assert_eq!(rejections, ["web-1 at pod p: ", "_node_maintenance at pod p: "]);
+    }
 }

@@ -13,7 +13,6 @@ use crate::cluster::{Cluster, list};
 use crate::output::some_of;
 use crate::{Error, Result};
 
-const CHART: &str = "chart=consul-helm";
 /// The name of the chart's container.
 pub(super) const CONTAINER: &str = "consul";
 
@@ -24,8 +23,8 @@ pub(super) struct Release {
     pub node_agents: Option<DaemonSet>,
     /// A management token; `None` if the release has none.
     pub token: Option<String>,
-    /// The CA of its HTTPS listeners, as PEM.
-    pub ca: Option<String>,
+    /// The label `chart`: `consul-helm`, or `ALIAS-helm` in an umbrella chart.
+    chart: String,
 }
 
 /// The ConfigMap of an agent's configuration directory.
@@ -38,9 +37,10 @@ pub(super) struct ConfigDirectory {
 impl Release {
     pub(super) async fn find(cluster: &Cluster, namespace: &str, flags: &Flags) -> Result<Self> {
         let chosen = flags.release.as_ref().map(|name| format!(",release={name}")).unwrap_or_default();
-        let of_servers = ListParams::default().labels(&format!("{CHART},component=server{chosen}"));
-        let sets = list(&Api::<StatefulSet>::namespaced(cluster.client.clone(), namespace), of_servers, "StatefulSets")
-            .await?;
+        let of_helm = ListParams::default().labels(&format!("chart,release{chosen}"));
+        let mut sets =
+            list(&Api::<StatefulSet>::namespaced(cluster.client.clone(), namespace), of_helm, "StatefulSets").await?;
+        sets.retain(|set| set.spec.as_ref().is_some_and(|spec| has_component(&spec.template, "server")));
 
         let servers = match <[StatefulSet; 1]>::try_from(sets) {
             Ok([servers]) => servers,
@@ -57,21 +57,14 @@ impl Release {
         };
 
         let name = servers.labels().get("release").cloned().unwrap_or_default();
-        let of_agents = ListParams::default().labels(&format!("{CHART},release={name}"));
+        let chart = servers.labels().get("chart").cloned().unwrap_or_default();
+        let of_agents = ListParams::default().labels(&format!("chart={chart},release={name}"));
         let sets =
             list(&Api::<DaemonSet>::namespaced(cluster.client.clone(), namespace), of_agents, "DaemonSets").await?;
-        // Older charts label only the pods with their component.
-        let is_client = |set: &DaemonSet| {
-            let labels = set.spec.as_ref().map(|spec| template_labels(&spec.template)).unwrap_or_default();
-            labels.get("component").is_some_and(|component| component == "client")
-        };
-        let node_agents = sets.into_iter().find(is_client);
+        let node_agents =
+            sets.into_iter().find(|set| set.spec.as_ref().is_some_and(|spec| has_component(&spec.template, "client")));
 
-        let mut release = Self { name, namespace: namespace.to_owned(), servers, node_agents, token: None, ca: None };
-        release.ca = match ca_secret(&release.servers) {
-            Some((name, key)) => release.secret(cluster, &name, &key).await?,
-            None => None,
-        };
+        let mut release = Self { name, namespace: namespace.to_owned(), servers, node_agents, token: None, chart };
         release.token = match &flags.consul_token_file {
             Some(path) => Some(std::fs::read_to_string(path).map_err(Error::during("read --consul-token-file"))?),
             None => release.secret(cluster, &format!("{}-bootstrap-acl-token", release.prefix()), "token").await?,
@@ -88,7 +81,16 @@ impl Release {
 
     /// Selects its objects.
     pub(super) fn selector(&self) -> String {
-        format!("{CHART},release={}", self.name)
+        format!("chart={},release={}", self.chart, self.name)
+    }
+
+    /// Whether an object with these labels is the release's.
+    pub(super) fn has(&self, labels: &BTreeMap<String, String>) -> bool {
+        labels.get("chart") == Some(&self.chart) && labels.get("release") == Some(&self.name)
+    }
+
+    pub(super) fn replicas(&self) -> usize {
+        self.servers.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1) as usize
     }
 
     /// The pods of the servers and then of the node agents, except those that are being deleted.
@@ -109,6 +111,27 @@ impl Release {
 
         let api = Api::<Service>::namespaced(cluster.client.clone(), &self.namespace);
         Ok(list(&api, ListParams::default(), "Services").await?.into_iter().filter(selects_consul).collect())
+    }
+
+    /// A file in a volume of the servers or the node agents, whose Secret may be the user's own.
+    pub(super) async fn mounted_secret(&self, cluster: &Cluster, volume: &str, file: &str) -> Result<Option<String>> {
+        let of_agents = self.node_agents.iter().filter_map(|set| Some(&set.spec.as_ref()?.template));
+        let mut templates = self.servers.spec.iter().map(|spec| &spec.template).chain(of_agents);
+
+        match templates.find_map(|template| secret_in(template, volume, file)) {
+            Some((name, key)) => self.secret(cluster, name, key).await,
+            None => Ok(None),
+        }
+    }
+
+    /// The private key of its CA. Only node agents mount it, but it may also be beside the certificate, or generated.
+    pub(super) async fn ca_key(&self, cluster: &Cluster) -> Result<Option<String>> {
+        for volume in ["consul-ca-key", "consul-ca-cert"] {
+            if let Some(key) = self.mounted_secret(cluster, volume, "tls.key").await? {
+                return Ok(Some(key));
+            }
+        }
+        self.secret(cluster, &format!("{}-ca-key", self.prefix()), "tls.key").await
     }
 
     async fn secret(&self, cluster: &Cluster, name: &str, key: &str) -> Result<Option<String>> {
@@ -135,10 +158,10 @@ pub(super) fn config_directory(pod: &Pod) -> Option<ConfigDirectory> {
     Some(ConfigDirectory { config_map: volume.config_map.as_ref()?.name.clone(), path: mount.mount_path.clone() })
 }
 
-/// Lictor's node agents serve no DNS, so a Service with any other port than HTTP must lead to its servers.
+/// Lictor's node agents serve no DNS, so a Service with any other port than HTTP or HTTPS must lead to its servers.
 pub(super) fn leads_only_to_node_agents(service: &Service, pods: &[Pod]) -> bool {
     let selects_server = pods.iter().any(|pod| is_server(pod) && selects(service, pod));
-    !selects_server && target_ports(service).all(|port| port == "8500" || port == "http")
+    !selects_server && target_ports(service).all(|port| ["8500", "http", "8501", "https"].contains(&port.as_str()))
 }
 
 /// By number or by name.
@@ -156,15 +179,22 @@ fn selects(service: &Service, pod: &Pod) -> bool {
     selector.is_some_and(|labels| labels.iter().all(|(key, value)| pod.labels().get(key) == Some(value)))
 }
 
-/// The name and the key of the Secret with the CA's certificate, which may be the user's own.
-fn ca_secret(servers: &StatefulSet) -> Option<(String, String)> {
-    let volumes = servers.spec.as_ref()?.template.spec.as_ref()?.volumes.as_ref()?;
-    let secret = volumes.iter().find(|volume| volume.name == "consul-ca-cert")?.secret.as_ref()?;
-    let key = secret.items.iter().flatten().next().map_or("tls.crt", |item| &item.key);
+/// The name and the key of the Secret behind a file of a volume.
+fn secret_in<'a>(template: &'a PodTemplateSpec, volume: &str, file: &'a str) -> Option<(&'a str, &'a str)> {
+    let volumes = template.spec.as_ref()?.volumes.as_ref()?;
+    let secret = volumes.iter().find(|listed| listed.name == volume)?.secret.as_ref()?;
+    let key = secret.items.iter().flatten().find(|item| item.path == file).map_or(file, |item| &item.key);
 
-    Some((secret.secret_name.clone()?, key.to_owned()))
+    Some((secret.secret_name.as_ref()?, key))
 }
 
-fn template_labels(template: &PodTemplateSpec) -> BTreeMap<String, String> {
-    template.metadata.as_ref().and_then(|metadata| metadata.labels.clone()).unwrap_or_default()
+/// Older charts label only the pods with their component.
+pub(super) fn component(template: &PodTemplateSpec) -> Option<&str> {
+    template.metadata.as_ref()?.labels.as_ref()?.get("component").map(String::as_str)
+}
+
+/// Other charts have a component `server` too, but only Consul's agents have this label.
+fn has_component(template: &PodTemplateSpec, name: &str) -> bool {
+    let labels = template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
+    component(template) == Some(name) && labels.is_some_and(|labels| labels.contains_key("hasDNS"))
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use lictor_client::Client;
 use serde::Deserialize;
-use serde_json::Value;
 use tempfile::NamedTempFile;
 use tokio::time::timeout;
 
 use super::locks::Session;
+use super::records::{Access, Query, Registration, Stored};
 use crate::{Error, Result};
 
 const DECODE: &str = "decode a snapshot";
@@ -37,11 +37,11 @@ pub(super) enum Line {
     Index(u64),
     Key(Key),
     Session(Session),
-    Registration(Value),
-    Query(Value),
-    Policy(Value),
-    Role(Value),
-    Token(Value),
+    Registration(Box<Stored<Registration>>),
+    Query(Stored<Query>),
+    Policy(Box<Stored<Access>>),
+    Role(Box<Stored<Access>>),
+    Token(Box<Stored<Access>>),
 }
 
 #[derive(Deserialize)]

@@ -1,4 +1,4 @@
-//! Points the release's Services and each node's port 8500 at Lictor, or back at Consul.
+//! Points the release's Services and each node's host ports at Lictor, or back at Consul.
 //!
 //! Only a Service's selector changes, so it keeps its name, its ClusterIP and its load balancer.
 
@@ -9,42 +9,84 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use lictor_crds::pruning;
+use lictor_operator::shared::Names;
 use serde_json::{Map, Value, json};
 
 use super::agent::{Agent, each};
 use super::record::{OriginalService, Record};
 use super::{Adoption, release};
 use crate::cluster::list;
+use crate::datacenter::Datacenter;
 use crate::output::some_of;
 use crate::{Error, FILE_NAME, Result};
 
 /// No node has this label, so a DaemonSet that selects it has no pods.
 const STOPPED: &str = "lictor.dev/adopted";
+/// On a switched Service, the name of the datacenter.
+const ADOPTED_BY: &str = "lictor.dev/adopted-by";
 
 pub(super) fn patch_params() -> PatchParams {
     PatchParams { field_manager: Some(FILE_NAME.to_owned()), ..PatchParams::default() }
 }
 
 pub(super) async fn services_to_lictor(adoption: &Adoption<'_>, record: &Record) -> Result<()> {
-    // An upgrade or a sync that no longer has a Service must not delete it.
-    let kept = pruning::protection(&BTreeMap::new());
-
     let switch = async |(name, original): (&String, &OriginalService)| {
-        let lictor = successors(adoption, original);
+        let Some(service) = read_service(adoption, name).await? else { return Ok(()) };
+
+        // An upgrade or a sync that no longer has a Service must not delete it.
+        let mut annotations = pruning::protection(service.annotations());
+        annotations.insert(ADOPTED_BY.to_owned(), adoption.datacenter.names.name.clone());
+
         // Consul's servers find each other through unready addresses. Clients need ready ones.
-        let spec = json!({"selector": replaced(&original.selector, &lictor), "publishNotReadyAddresses": false});
-        patch_service(adoption, name, json!({"metadata": {"annotations": kept}, "spec": spec})).await
+        let spec =
+            json!({"selector": replaced(&service, &successors(adoption, original)), "publishNotReadyAddresses": false});
+        patch_service(adoption, name, json!({"metadata": {"annotations": annotations}, "spec": spec})).await
     };
     each(&record.services, switch).await.map(drop)
 }
 
 pub(super) async fn services_to_consul(adoption: &Adoption<'_>, record: &Record) -> Result<()> {
     for (name, original) in &record.services {
-        let selector = replaced(&successors(adoption, original), &original.selector);
+        let Some(service) = read_service(adoption, name).await? else { continue };
+
+        let selector = replaced(&service, &original.selector);
         let spec = json!({"selector": selector, "publishNotReadyAddresses": original.publish_not_ready_addresses});
-        patch_service(adoption, name, json!({"spec": spec})).await?;
+        patch_service(adoption, name, json!({"metadata": {"annotations": {ADOPTED_BY: null}}, "spec": spec})).await?;
     }
     Ok(())
+}
+
+/// Whether `service` was switched to the datacenter, and has got labels of Consul's pods into its selector again.
+pub(crate) fn is_reverted(service: &Service, names: &Names) -> bool {
+    let selector = selector(service);
+    // Release 0.5.0 set no annotation.
+    let has_own_labels = [names.labels(), names.node_agent_labels()]
+        .iter()
+        .any(|labels| labels.iter().all(|(key, value)| selector.get(key) == Some(value)));
+    let was_switched = has_own_labels || service.annotations().get(ADOPTED_BY) == Some(&names.name);
+
+    was_switched && ["app", "release", "component"].iter().any(|key| selector.contains_key(*key))
+}
+
+/// The recorded Services that do not lead to Lictor.
+pub(super) async fn unswitched(adoption: &Adoption<'_>, record: &Record) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+
+    for (name, original) in &record.services {
+        if read_service(adoption, name)
+            .await?
+            .is_some_and(|service| selector(&service) != successors(adoption, original))
+        {
+            names.push(name.clone());
+        }
+    }
+    Ok(names)
+}
+
+/// Whether the DaemonSet of Consul may have pods.
+pub(super) fn runs_consul_agents(adoption: &Adoption<'_>) -> bool {
+    let pod = adoption.release.node_agents.as_ref().and_then(|set| set.spec.as_ref()?.template.spec.as_ref());
+    pod.is_some_and(|pod| !pod.node_selector.as_ref().is_some_and(|labels| labels.contains_key(STOPPED)))
 }
 
 /// The labels of the pods that take over `service`.
@@ -53,26 +95,34 @@ fn successors(adoption: &Adoption<'_>, service: &OriginalService) -> BTreeMap<St
     if service.is_of_node_agents { names.node_agent_labels() } else { names.labels() }
 }
 
-/// Creates Lictor's node agents, which stay pending while Consul's have the port.
-pub(super) async fn prepare_node_agents(adoption: &Adoption<'_>, agents: &[Agent]) -> Result<()> {
+/// Checks that each node with an agent of Consul would get one of Lictor.
+pub(super) async fn rehearse_node_agents(adoption: &Adoption<'_>, agents: &[Agent]) -> Result<()> {
     let hosts = BTreeSet::from_iter(agents.iter().filter(|agent| !agent.is_server()).map(Agent::host));
     if hosts.is_empty() {
         return Ok(());
     }
 
-    set_node_agents(adoption, true).await?;
+    // Without the gate, a pod would take the port whenever Consul's is replaced, and the import would delete its writes.
+    let template = json!({"spec": {"schedulingGates": [{"name": STOPPED}]}});
+    let gated = json!({"spec": {"nodeAgents": {"enabled": true, "podTemplate": template}}});
+    adoption.cluster.patch(&adoption.datacenter, gated).await?;
+
     let cover_hosts = async || {
         let covered = BTreeSet::from_iter(lictor_agents(adoption).await?.iter().filter_map(intended_host));
         let missing = Vec::from_iter(hosts.difference(&covered));
         if !missing.is_empty() {
+            let datacenter = Datacenter::from(adoption.read_datacenter().await?);
             return Err(Error::new(format!(
-                "none is meant for {}: see the condition NodeAgentsReady, and the tolerations in spec.nodeAgents",
-                some_of(missing)
+                "none is meant for {}: see the tolerations in spec.nodeAgents, and NodeAgentsReady: {}",
+                some_of(missing),
+                datacenter.message("NodeAgentsReady")
             )));
         }
         Ok(())
     };
-    adoption.until("the pods of Lictor's node agents", cover_hosts).await
+    adoption.until("the pods of Lictor's node agents", cover_hosts).await?;
+
+    remove_lictor_agents(adoption).await
 }
 
 pub(super) async fn remove_consul_agents(adoption: &Adoption<'_>) -> Result<()> {
@@ -80,7 +130,6 @@ pub(super) async fn remove_consul_agents(adoption: &Adoption<'_>) -> Result<()> 
         return Ok(());
     }
 
-    // A run that continues may not have done so.
     set_node_agents(adoption, true).await?;
     let mut old_pods = adoption.release.pods(adoption.cluster).await?;
     old_pods.retain(|pod| !release::is_server(pod));
@@ -129,8 +178,13 @@ pub(super) fn pods(adoption: &Adoption<'_>) -> Api<Pod> {
     Api::namespaced(adoption.cluster.client.clone(), &adoption.release.namespace)
 }
 
+pub(super) fn services(adoption: &Adoption<'_>) -> Api<Service> {
+    Api::namespaced(adoption.cluster.client.clone(), &adoption.release.namespace)
+}
+
 async fn set_node_agents(adoption: &Adoption<'_>, is_enabled: bool) -> Result<()> {
-    adoption.cluster.patch(&adoption.datacenter, json!({"spec": {"nodeAgents": {"enabled": is_enabled}}})).await
+    let agents = json!({"enabled": is_enabled, "podTemplate": {"spec": {"schedulingGates": null}}});
+    adoption.cluster.patch(&adoption.datacenter, json!({"spec": {"nodeAgents": agents}})).await
 }
 
 /// The node for which a DaemonSet has made `pod`.
@@ -141,15 +195,23 @@ fn intended_host(pod: &Pod) -> Option<String> {
     terms.first()?.match_fields.as_ref()?.first()?.values.as_ref()?.first().cloned()
 }
 
-/// A merge patch that turns the labels `old` into `new`.
-fn replaced(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Map<String, Value> {
-    let removed = old.keys().map(|key| (key.clone(), Value::Null));
+fn selector(service: &Service) -> BTreeMap<String, String> {
+    service.spec.as_ref().and_then(|spec| spec.selector.clone()).unwrap_or_default()
+}
+
+/// A merge patch that turns the selector of `service` into `new`.
+fn replaced(service: &Service, new: &BTreeMap<String, String>) -> Map<String, Value> {
+    let removed = selector(service).into_keys().map(|key| (key, Value::Null));
     removed.chain(new.iter().map(|(key, value)| (key.clone(), value.as_str().into()))).collect()
 }
 
+/// `None` if its owner has deleted it.
+async fn read_service(adoption: &Adoption<'_>, name: &str) -> Result<Option<Service>> {
+    services(adoption).get_opt(name).await.map_err(Error::during(format!("read Service {name}")))
+}
+
 async fn patch_service(adoption: &Adoption<'_>, name: &str, patch: Value) -> Result<()> {
-    let services = Api::<Service>::namespaced(adoption.cluster.client.clone(), &adoption.release.namespace);
-    let patched = services.patch(name, &patch_params(), &Patch::Merge(patch)).await;
+    let patched = services(adoption).patch(name, &patch_params(), &Patch::Merge(patch)).await;
 
     patched.map(drop).map_err(Error::during(format!("patch Service {name}")))
 }

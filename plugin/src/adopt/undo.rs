@@ -6,9 +6,10 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::agent::Agent;
-use super::contents::{Contents, Kind, string};
+use super::contents::{Contents, Kind};
 use super::record::{Record, Stage};
-use super::{Adoption, fence, import, locks, registrations, release, switch};
+use super::records::{Access, Stored};
+use super::{Adoption, controllers, fence, import, locks, registrations, release, switch, with_rejections};
 use crate::cluster::list;
 use crate::output::counted;
 use crate::servers::Servers;
@@ -38,17 +39,18 @@ pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<
     record.save(adoption, Stage::Undoing).await?;
     stop_lictor(adoption).await?;
     adoption.wait_for_locks(Instant::now(), record.lock_wait).await;
-    reopen_consul(adoption, record).await?;
+    let rejections = reopen_consul(adoption, record).await?;
 
-    Ok(Report::text(format!(
+    let summary = format!(
         "Consul serves again. Datacenter {} hibernates, and its volumes still have the lost writes. To wake it:\n  {}",
         adoption.datacenter,
         adoption.datacenter.patch_command(&json!({"hibernate": false}))
-    )))
+    );
+    Ok(with_rejections(summary, &rejections))
 }
 
-/// Lifts the fence. Lictor must have no clients.
-pub(super) async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
+/// Lifts the fence. Lictor must have no clients. Returns the registrations that Consul has rejected.
+pub(super) async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) -> Result<Vec<String>> {
     // After another run has switched, an open Consul would accept writes beside Lictor.
     record.claim(adoption).await?;
     adoption.progress("lifting the fence");
@@ -62,11 +64,16 @@ pub(super) async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) 
         tokio::join!(fence::lift(adoption, &record.config_maps), switch::remove_lictor_agents(adoption));
     reopened.and(removed)?;
 
+    let mut rejections = Vec::new();
     if was_switched {
         switch::restore_consul_agents(adoption).await?;
-        registrations::move_to_consul(adoption, &record.registrations).await?;
+        rejections = registrations::move_to_consul(adoption, &record.registrations).await?;
+        record.catalog_sync.mark_services(adoption, false).await?;
     }
-    record.save(adoption, Stage::Idle).await
+
+    controllers::resume(adoption, &record.controllers).await?;
+    record.save(adoption, Stage::Idle).await?;
+    Ok(rejections)
 }
 
 /// A changed Service closes no connection, so only stopping the servers ends their clients' writes and renewals.
@@ -89,15 +96,17 @@ async fn stop_lictor(adoption: &Adoption<'_>) -> Result<()> {
 /// Describes what an undo loses, and records how long Lictor's locks may be believed.
 async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String> {
     let Adoption { cluster, datacenter, .. } = adoption;
-    let consul = Contents::read_consul(&led_server(adoption).await?.client).await;
+    // Servers that were just replaced may still have to find each other.
+    let server = adoption.until("Consul's leader", async || led_server(adoption).await).await?;
+    let consul = Contents::read_consul(&server.client).await;
 
     let reading = async {
         let servers = Servers::connect(cluster, datacenter).await?;
         let mut contents = Contents::read_lictor(&servers.client).await?;
 
         // The management token is the operator's, not a client's write.
-        let own: serde_json::Value = servers.get("/v1/acl/token/self", &[]).await?;
-        let own = (Kind::Token, string(&own["AccessorID"]).to_owned());
+        let own: Stored<Access> = servers.get("/v1/acl/token/self", &[]).await?;
+        let own = (Kind::Token, own.fields.id);
         if consul.as_ref().is_ok_and(|consul| !consul.rows.contains_key(&own)) {
             contents.rows.remove(&own);
         }
@@ -125,6 +134,10 @@ async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String>
     for id in consul.remove_expiring_tokens() {
         lictor.rows.remove(&id);
     }
+    // The chart's sync brings these up to date.
+    for instance in consul.instances.iter().filter(|instance| record.catalog_sync.has_made(instance)) {
+        consul.rows.remove(&(Kind::Service, instance.row.clone()));
+    }
 
     let lost = lost_writes(&consul, &lictor, &record.registrations);
     let mut lines = vec![format!("Going back loses {} since the switch:", counted(lost.len(), "change"))];
@@ -132,7 +145,7 @@ async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String>
     if lost.len() > NAMED_MAX {
         lines.push(format!("  and {} more", lost.len() - NAMED_MAX));
     }
-    lines.push("It also loses what is written from now on, and any change of config entries or intentions.".to_owned());
+    lines.push("It also loses what is written from now on.".to_owned());
     Ok(lines.join("\n"))
 }
 
