@@ -3,6 +3,7 @@
 mod clients;
 pub(crate) mod harm;
 pub(crate) mod setup;
+pub(crate) mod twin;
 mod vault;
 
 use serde_json::{Value, json};
@@ -34,7 +35,7 @@ const BATCH: usize = 32;
 
 /// The guide, with ACLs and Vault, up to the removal of Consul.
 pub(crate) fn guide_moves_vault_with_acls(Fixture { harness, .. }: &Fixture) -> Outcome {
-    let guide = Guide::read()?;
+    let guide = Guide::current(harness)?;
     let addresses = setup::install(harness, true)?;
     let vault = Vault::start(harness, &addresses)?;
     let clients = Clients::start(harness, &addresses, "acls", true)?;
@@ -78,7 +79,7 @@ pub(crate) fn undo_follows_every_step(Fixture { harness, .. }: &Fixture) -> Outc
         let run = format!("undo-{number}");
         let clients = Clients::start(harness, &addresses, &run, true)?;
         let before = clients.acknowledged()?;
-        kill_at(harness, step)?;
+        kill_at(harness, &format!("{ADOPT} --yes --replace"), step)?;
 
         let output = shell(harness, &format!("{ADOPT} --undo --yes"))?;
         harness.log(&output);
@@ -108,7 +109,7 @@ pub(crate) fn command_continues_after_every_step(Fixture { harness, .. }: &Fixtu
     let acquisitions = clients.acquisitions()?;
 
     for step in STEPS {
-        kill_at(harness, step)?;
+        kill_at(harness, &format!("{ADOPT} --yes --replace"), step)?;
     }
     harness.log(&shell(harness, &format!("{ADOPT} --yes"))?);
     is_served_by_lictor(harness, &addresses, &clients)?;
@@ -127,7 +128,7 @@ pub(crate) fn command_continues_after_every_step(Fixture { harness, .. }: &Fixtu
 pub(crate) fn hundred_thousand_keys_move(Fixture { harness, .. }: &Fixture) -> Outcome {
     let addresses = setup::install(harness, false)?;
 
-    write_keys(harness, &addresses, KEYS, 102)?;
+    write_keys(harness, &addresses.transactions(), KEYS, 102)?;
 
     let clients = Clients::start(harness, &addresses, "size", false)?;
     let output = shell(harness, &format!("{ADOPT} --yes"))?;
@@ -148,22 +149,27 @@ pub(crate) fn hundred_thousand_keys_move(Fixture { harness, .. }: &Fixture) -> O
 }
 
 /// Writes `count` keys under `bulk/`. `bytes` is rounded down to a multiple of three.
-fn write_keys(harness: &Harness, addresses: &Addresses, count: usize, bytes: usize) -> Outcome {
+/// `target` is curl's configuration for `/v1/txn`.
+fn write_keys(harness: &Harness, target: &str, count: usize, bytes: usize) -> Outcome {
+    if count == 0 {
+        return Ok(());
+    }
+
     let value = "eHh4".repeat(bytes / 3);
     let request = |batch: usize| {
         let set = |number| json!({"KV": {"Verb": "set", "Key": format!("bulk/{batch}/{number}"), "Value": value}});
         let body = Value::from_iter((0..BATCH).map(set)).to_string();
-        format!("url = http://{}/v1/txn\nrequest = PUT\nfail\noutput = /dev/null\ndata = {body}\n", addresses.ui)
+        format!("{target}request = PUT\nfail\noutput = /dev/null\ndata = {body}\n")
     };
 
     let requests = harness.write("bulk.curl", &Vec::from_iter((0..count / BATCH).map(request)).join("next\n"))?;
     harness.run(seconds(300), &["curl", "-sS", "--fail-early", "-K", &requests]).map(drop)
 }
 
-fn kill_at(harness: &Harness, step: &str) -> Outcome {
+fn kill_at(harness: &Harness, command: &str, step: &str) -> Outcome {
     let script = format!(
-        ": >adopt.log; {ADOPT} --yes --replace >>adopt.log 2>&1 &
-         until grep -q '{step}' adopt.log; do kill -0 $! || {{ cat adopt.log; exit 1; }}; sleep 0.02; done
+        ": >adopt.log; {command} >>adopt.log 2>&1 &
+         until grep -q '{step}' adopt.log; do kill -0 $! || {{ cat adopt.log; exit 1; }}; sleep 0.1; done
          kill -9 $!; cat adopt.log"
     );
     shell(harness, &script).map(|output| harness.log(&format!("killed after:\n{output}")))

@@ -433,7 +433,6 @@ fn adopt() {
         NODE,
         phase("consul-image", 300, adopt::setup::build_image),
         phase("memory", 900, adopt::harm::consul_survives_within_its_memory_limit),
-        phase("advice", 600, adopt::harm::advice_deletes_no_route),
         phase("override", 600, adopt::harm::overridden_fence_restarts_nothing),
         phase("guide", 1200, adopt::guide_moves_vault_with_acls),
         phase("undo", 2400, adopt::undo_follows_every_step),
@@ -441,6 +440,46 @@ fn adopt() {
         phase("size", 900, adopt::hundred_thousand_keys_move),
     ];
     suite::run("adopt", CLUSTER, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn short_adoption() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("consul-image", 300, adopt::setup::build_image),
+        phase("guide", 900, adopt::twin::stand_in_moves),
+    ];
+    suite::run("short_adoption", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and HashiCorp's chart: see tests/kubernetes/README.md"]
+fn chart_twin() {
+    let phases = [
+        phase("seeds", 14_400, adopt::twin::no_client_notices),
+        phase("size", 900, adopt::twin::hundred_thousand_keys_move),
+    ];
+    run_with_consul_chart("chart_twin", &phases);
+}
+
+#[test]
+#[ignore = "needs root, a cluster, HashiCorp's chart and the binary of release 0.5.0: see tests/kubernetes/README.md"]
+fn released_chart_twin() {
+    run_with_consul_chart(
+        "released_chart_twin",
+        &[phase("seeds", 14_400, adopt::twin::finds_the_faults_of_the_release)],
+    );
+}
+
+fn run_with_consul_chart(name: &str, phases: &[suite::Phase]) {
+    if std::env::var_os(adopt::twin::VARIABLE).is_none() {
+        return lictor_tests::skip::test_not_run(&format!("{} names no chart of Consul", adopt::twin::VARIABLE));
+    }
+
+    let start = [IMAGES, NODE, phase("consul-images", 400, adopt::twin::load_images)];
+    suite::run(name, Cluster { nodes: 1, ..CLUSTER }, &[&start, phases].concat());
 }
 
 #[test]

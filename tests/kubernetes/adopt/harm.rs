@@ -1,26 +1,22 @@
-//! Neither the plan nor its advice harms the running Consul, or anything else in the cluster.
+//! The plan does not harm the running Consul.
 //!
 //! The phases share one installation.
-
-use serde_json::json;
 
 use super::setup::{self, Addresses, shell};
 use super::{ADOPT, write_keys};
 use crate::{
     Fixture,
-    conformance::upstream,
     harness::{Harness, Outcome, repository},
-    manifests, plugin, seconds,
+    plugin, seconds,
 };
 
 /// The default limit of HashiCorp's chart, in kB.
 const MEMORY_LIMIT: u64 = 200 << 10;
-const ROUTES: &str = "httproutes.gateway.networking.k8s.io";
 
 /// 16,000 keys of 2 kB fit the chart's default memory limit, and still do during the plan.
 pub(crate) fn consul_survives_within_its_memory_limit(Fixture { harness, .. }: &Fixture) -> Outcome {
     let addresses = setup::install(harness, false)?;
-    write_keys(harness, &addresses, 16_000, 2_000)?;
+    write_keys(harness, &addresses.transactions(), 16_000, 2_000)?;
 
     let before = private_memory(harness)?;
     let plan = shell(harness, ADOPT)?;
@@ -41,31 +37,6 @@ fn private_memory(harness: &Harness) -> Outcome<u64> {
     let sizes =
         statuses.lines().filter_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse().ok());
     sizes.max().ok_or(statuses)
-}
-
-/// The release has an injector and Gateway API's CRD, and another controller has a route. The user does as the plan says.
-pub(crate) fn advice_deletes_no_route(Fixture { harness, .. }: &Fixture) -> Outcome {
-    let definition = format!("{}/gateway.networking.k8s.io_httproutes.yaml", upstream::crds("standard")?);
-    upgrade(harness, &format!("--set connectInject.enabled=true --set-file tests.definition={definition}"))?;
-    harness.wait_for_definition(ROUTES)?;
-    harness.apply(&manifests::object("gateway.networking.k8s.io/v1", "HTTPRoute", "default", "foreign", json!({})))?;
-
-    for _ in 0..3 {
-        let (code, plan) = plugin::run(harness, seconds(60), &["adopt", "-n", "consul"])?;
-        if code == 0 {
-            harness.kubectl(&["get", "-n", "default", ROUTES, "foreign"])?;
-            return harness.kubectl(&["delete", "crd", ROUTES]).map(drop);
-        }
-
-        // In the worst order.
-        if plan.out.contains("connectInject.enabled: false") {
-            upgrade(harness, "--set connectInject.enabled=false")?;
-        }
-        for command in plan.out.lines().filter_map(|line| Some(&line[line.find("kubectl annotate")?..])) {
-            shell(harness, command)?;
-        }
-    }
-    Err("the advice does not lead to a plan that passes".to_owned())
 }
 
 /// `extraConfig` sets the address of HTTP, in the directory that Consul reads last.

@@ -1,7 +1,11 @@
 //! Installs Debian's Consul in the shape of its chart, and Lictor beside it as the guide does.
 
+use std::fs;
+use std::path::Path;
+
 use lictor_tests::consul;
 use lictor_tests::manual::code_blocks;
+use lictor_tests::released::Release;
 use serde_json::json;
 
 use crate::{
@@ -9,7 +13,6 @@ use crate::{
     harness::{Harness, Outcome, cache, parse, repository},
     images::{self, LictorImage},
     plugin, seconds,
-    tutorial::read,
 };
 
 const PAGE: &str = "docs/how-to/kubernetes/adopt-consul.md";
@@ -37,9 +40,32 @@ pub(super) struct Guide {
 }
 
 impl Guide {
-    pub(super) fn read() -> Outcome<Self> {
-        let image = LictorImage::from_env()?.helm_values()?;
-        let page = read(PAGE)?.replace("helm install lictor", &format!("helm install --set {image} lictor"));
+    pub(super) fn current(harness: &Harness) -> Outcome<Self> {
+        Self::new(harness, &repository(), &images::binary("LICTOR_BINARY")?, &LictorImage::from_env()?)
+    }
+
+    pub(super) fn of_release(harness: &Harness, release: Release) -> Outcome<Self> {
+        let root = repository().display().to_string();
+        shell(
+            harness,
+            &format!("git -C {root} archive --prefix=release/ {} charts crds {PAGE} | tar -x", release.commit),
+        )?;
+
+        let image = images::load_release(harness, release)?;
+        Self::new(harness, &harness.scratch("release")?, &images::binary(release.variable)?, &image)
+    }
+
+    /// Also links what the commands name into the scratch directory.
+    fn new(harness: &Harness, root: &Path, binary: &str, image: &LictorImage) -> Outcome<Self> {
+        let page = fs::read_to_string(root.join(PAGE)).map_err(|error| format!("cannot read {PAGE}: {error}"))?;
+        let root = root.display();
+        shell(
+            harness,
+            &format!("ln -sf {root}/charts {root}/crds . && ln -sf {binary} lictor && ln -sf {binary} kubectl-lictor"),
+        )?;
+
+        let page = page
+            .replace("helm install lictor", &format!("helm install --set {},replicas=1 lictor", image.helm_values()?));
         let [install, plan, adopt, remove] = code_blocks(&page, "sh")[..] else {
             return Err(format!("{PAGE} lacks a step"));
         };
@@ -59,6 +85,11 @@ impl Addresses {
             dns: address("consul-dns")?,
             token: if has_acls { CLIENT_TOKEN } else { "" },
         })
+    }
+
+    /// curl's configuration for `/v1/txn`.
+    pub(super) fn transactions(&self) -> String {
+        format!("url = http://{}/v1/txn\n", self.ui)
     }
 
     /// The body of a request that must succeed. `request` is a method and a path.
@@ -91,6 +122,19 @@ pub(crate) fn build_image(Fixture { harness, .. }: &Fixture) -> Outcome {
     harness.script(seconds(120), &[&["image-once", IMAGE, &consul][..], &tools].concat()).map(drop)
 }
 
+/// Removes both Consul and Lictor, except their CRDs.
+pub(super) fn remove_everything(harness: &Harness) -> Outcome {
+    let script = "kubectl get namespace consul || exit 0
+        kubectl delete mutatingwebhookconfigurations,validatingwebhookconfigurations,clusterroles,clusterrolebindings -l release=consul
+        if helm status lictor -n consul >/dev/null; then
+          kubectl delete consuldatacenters -n consul --all && helm uninstall lictor -n consul --no-hooks
+        fi
+        kubectl delete namespace consul --wait=false
+        kubectl delete pods -n consul --all --grace-period=1 --ignore-not-found
+        kubectl delete namespace/consul service/shop --ignore-not-found";
+    shell(harness, script).map(drop)
+}
+
 /// Replaces whatever an earlier phase has installed.
 pub(super) fn install(harness: &Harness, has_acls: bool) -> Outcome<Addresses> {
     let values = json!({
@@ -102,17 +146,9 @@ pub(super) fn install(harness: &Harness, has_acls: bool) -> Outcome<Addresses> {
     });
     harness.write("consul-values.yaml", &values.to_string())?;
 
-    let root = repository().display().to_string();
-    let script = format!(
-        "ln -sf {root}/charts {root}/crds . && ln -sf {} lictor
-         if helm status lictor -n consul >/dev/null; then
-           kubectl delete consuldatacenters -n consul --all && helm uninstall lictor -n consul
-         fi
-         kubectl delete namespace consul --ignore-not-found
-         helm install consul {root}/tests/kubernetes/adopt/chart -n consul --create-namespace -f consul-values.yaml --wait",
-        images::binary("LICTOR_BINARY")?,
-    );
-    shell(harness, &script)?;
+    remove_everything(harness)?;
+    let chart = repository().join("tests/kubernetes/adopt/chart").display().to_string();
+    shell(harness, &format!("helm install consul {chart} -n consul --create-namespace -f consul-values.yaml --wait"))?;
 
     let addresses = Addresses::find(harness)?;
     if has_acls {
@@ -120,7 +156,7 @@ pub(super) fn install(harness: &Harness, has_acls: bool) -> Outcome<Addresses> {
     }
     wait_for_consul(harness, &addresses)?;
 
-    shell(harness, &Guide::read()?.install)?;
+    shell(harness, &Guide::current(harness)?.install)?;
     Ok(addresses)
 }
 

@@ -23,7 +23,7 @@ metadata:
 spec:
   serviceName: consul-server
   podManagementPolicy: Parallel
-  replicas: 3
+  replicas: {{ .Values.server.replicas }}
   selector:
     matchLabels: { {{- include "labels" . }}, component: server}
   template:
@@ -36,7 +36,7 @@ spec:
         - {name: extra-config, configMap: {name: consul-server-extra-config}}
       containers:
         - {{- include "container" . | nindent 10 }}
-          command: [/bin/sh, -ec, 'exec /bin/consul agent -server -bootstrap-expect=3 -ui -advertise=$POD_IP -config-dir=/consul/config -config-dir=/consul/extra-config']
+          command: [/bin/sh, -ec, 'exec /bin/consul agent -server -bootstrap-expect={{ .Values.server.replicas }} -hcl=connect{enabled=true} -ui -advertise=$POD_IP -config-dir=/consul/config -config-dir=/consul/extra-config']
           ports:
             - {name: http, containerPort: 8500}
             - {name: dns-tcp, containerPort: 8600}

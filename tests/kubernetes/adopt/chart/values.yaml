@@ -1,0 +1,1 @@
+global: {image: "ci.local/consul:debian"}
