@@ -35,6 +35,7 @@ mod release;
 mod repair;
 mod replaced;
 mod restart;
+mod restrictions;
 mod running;
 mod server_names;
 mod settings;
@@ -224,6 +225,8 @@ impl Adoption<'_> {
             each(&agents, registrations::read),
         )?;
         record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
+        // They are saved only with the switch, after which a failure would no longer lift the fence.
+        record::require_room(&registrations)?;
         record.registrations = registrations;
 
         tokio::try_join!(

@@ -93,6 +93,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "plugin",
         &[
             "config",
+            "identity",
             "peering",
             "types",
             "runtime",

@@ -69,9 +69,9 @@ impl CatalogSync {
                     .obstacles
                     .insert(format!("the release syncs to the node {node}, and spec.sync.toCatalog does not: {fix}"));
             }
-            findings
-                .differences
-                .insert(format!("the instances on {node} get new IDs and metadata from Lictor's catalog sync"));
+            findings.differences.insert(format!(
+                "the instances on {node} get new IDs and metadata from Lictor's catalog sync, and no named ports"
+            ));
 
             let service_names = |is_own: bool| {
                 let instances = consul.instances.iter().filter(|instance| self.has_made(instance) == is_own);

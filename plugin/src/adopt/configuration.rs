@@ -56,7 +56,8 @@ impl Configuration {
         let mut configuration =
             Self { spec: datacenter.spec.clone(), secrets: BTreeMap::new(), tls: None, lines: Vec::new() };
         let mut of_servers = settings::classify(servers, Agents::Servers, findings);
-        let of_node_agents = settings::classify(node_agents, Agents::NodeAgents, findings);
+        let mut of_node_agents = settings::classify(node_agents, Agents::NodeAgents, findings);
+        settings::leave_dns_to_servers(&mut of_node_agents, &of_servers, findings);
 
         if servers.iter().any(|server| server.running.has_acls()) {
             // The operator's token for DNS reads every service. Any of Consul's agents answered with its own.
@@ -71,7 +72,9 @@ impl Configuration {
             of_servers.plain.insert("acl.ignore_unknown_tokens".to_owned(), true.into());
 
             let secret = datacenter.names.bootstrap_token();
-            findings.differences.insert(format!("/v1/snapshot and /v1/acl need the token in Secret {secret}"));
+            findings.differences.insert(format!(
+                "/v1/snapshot, /v1/acl, and unnamed queries and tokens in /v1/query need the token in Secret {secret}"
+            ));
         }
 
         if !node_agents.is_empty() {
@@ -103,6 +106,10 @@ impl Configuration {
             findings
                 .obstacles
                 .insert("Consul's node agents serve neither the host port 8500 nor 8501, as Lictor's must".into());
+        }
+        if agents.https && self.spec.tls.issuer_ref.is_some() {
+            let fix = "name a Secret with that key in spec.tls.caSecretName, instead of issuerRef";
+            findings.obstacles.insert(format!("HTTPS at the node agents needs the key of the CA: {fix}"));
         }
         if !agents.use_node_name {
             findings.differences.insert("the node agents are named after Lictor's pods".into());

@@ -150,7 +150,7 @@ impl Contents {
                 Line::Index(index) => contents.index = index,
                 Line::Key(key) => contents.add_key(key),
                 Line::Session(session) => contents.holders.push(session),
-                Line::Registration(registration) => contents.add_registration(&registration),
+                Line::Registration(registration) => contents.add_registration(*registration),
                 // It is deleted with its session.
                 Line::Query(query) if !query.fields.session.is_empty() => {}
                 Line::Query(query) => contents.add(Kind::Query, &query.fields.id, &query),
@@ -203,10 +203,11 @@ impl Contents {
         }
     }
 
-    fn add_registration(&mut self, registration: &Stored<Registration>) {
-        let Registration { node, address, service, check } = &registration.fields;
+    fn add_registration(&mut self, mut registration: Stored<Registration>) {
+        let Registration { node, address, service, check } = &mut registration.fields;
 
         if let Some(service) = service {
+            service.fields.settle_port();
             self.add_service(node, service);
         } else if let Some(check) = check {
             self.add(Kind::Check, &format!("{} of {node}", check.fields.id), check);
@@ -278,5 +279,17 @@ mod tests {
         let stored = with_links(json!([{"ID": "1", "Name": "old"}, {"ID": "2", "Name": "deleted"}]));
         assert_eq!(stored, with_links(json!([{"ID": "1", "Name": "renamed"}])));
         assert_ne!(stored, with_links(json!([])));
+    }
+
+    #[test]
+    fn named_ports_are_equal_with_and_without_their_default_as_the_port() {
+        let rows = |port: u16, named: u16| {
+            let service =
+                json!({"Service": "web", "Port": port, "Ports": [{"Name": "a", "Port": named, "Default": true}]});
+            contents(json!([{"Registration": {"Node": "n", "Service": service}}])).rows
+        };
+
+        assert_eq!(rows(0, 80), rows(80, 80));
+        assert_ne!(rows(0, 80), rows(0, 81));
     }
 }

@@ -20,6 +20,7 @@ use crate::output::{counted, some_of};
 use crate::{Error, Result};
 
 const DEFINITION: &str = "CustomResourceDefinition";
+const HELM_RELEASE: &str = "meta.helm.sh/release-name";
 /// The kinds that clients may use without any trace in the cluster.
 const RETAINED: [&str; 5] = [DEFINITION, "HTTPRoute", "Ingress", "Route", "Secret"];
 /// Kubernetes makes these with the release's labels, and without an owner.
@@ -49,12 +50,16 @@ impl Objects {
             |pod: &&Pod| pod.metadata.namespace.as_ref() == Some(&release.namespace) && !release.has(pod.labels());
         let neighbours = String::from_iter(all_pods.iter().filter(is_neighbour).map(|pod| json!(pod.spec).to_string()));
 
+        let is_of_helm = release.servers.annotations().contains_key(HELM_RELEASE);
+
         let mut objects = Self::default();
         for (listed, kind) in each(kinds(cluster).await?, read).await? {
             for object in
                 listed.into_iter().filter(|object| belongs_to(object, &kind.kind, &release.name, &release.namespace))
             {
-                let is_retained = is_in_use(&kind.kind, &object.name_any(), services, &neighbours);
+                // Helm does not delete what a hook or a job has made.
+                let is_unmanaged = is_of_helm && !object.annotations().contains_key(HELM_RELEASE);
+                let is_retained = is_unmanaged || is_in_use(&kind.kind, &object.name_any(), services, &neighbours);
                 let group = if is_retained { &mut objects.retained } else { &mut objects.deleted };
                 group.push((kind.clone(), object.metadata));
             }
@@ -140,7 +145,7 @@ fn belongs_to(object: &Metadata, kind: &str, release: &str, namespace: &str) -> 
     let annotation = |key: &str| object.annotations().get(key).map(String::as_str);
     let label = |key: &str| object.labels().get(key).map(String::as_str);
 
-    match annotation("meta.helm.sh/release-name") {
+    match annotation(HELM_RELEASE) {
         _ if !object.owner_references().is_empty() => false,
         Some(owner) => owner == release && annotation("meta.helm.sh/release-namespace") == Some(namespace),
         // Argo CD and Kustomize make no Helm release.

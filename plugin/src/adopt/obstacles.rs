@@ -16,6 +16,8 @@ use crate::datacenter::Datacenter;
 use crate::output::some_of;
 use crate::pods;
 
+const DNS_PORTS: [&str; 3] = ["8600", "dns-tcp", "dns-udp"];
+
 /// The pods that cannot be fenced.
 pub(super) fn of_pods(release: &Release, pods: &[Pod]) -> Vec<String> {
     let mut obstacles = Vec::new();
@@ -122,7 +124,7 @@ pub(super) fn of_services(
                     require(spec.expose.http, "plain HTTP", json!({"expose": {"http": true}}))
                 }
                 // The servers' Service has these ports in every release.
-                "8600" | "dns-tcp" | "dns-udp" if server.dns.is_open() && name != release.servers.name_any() => {
+                port if DNS_PORTS.contains(&port) && server.dns.is_open() && name != release.servers.name_any() => {
                     require(spec.dns.enabled, "DNS", json!({"dns": {"enabled": true}}));
                 }
                 _ => {}
@@ -130,6 +132,39 @@ pub(super) fn of_services(
         }
         if name.ends_with("-ui") {
             require(spec.expose.ui, "the UI", json!({"expose": {"ui": true}}));
+        }
+    }
+
+    obstacles
+}
+
+/// The `services` that no selector can move. `consul` has the release's pods, and `lictor` the datacenter's servers.
+pub(super) fn of_selectors(services: &[Service], consul: &[Pod], lictor: &[Pod]) -> Vec<String> {
+    let mut obstacles = Vec::new();
+
+    for service in services {
+        let name = service.name_any();
+        if lictor.iter().any(|pod| release::selects(service, pod)) {
+            obstacles.push(format!(
+                "Service {name} already leads to Lictor's servers too: remove its labels from spec.servers.podTemplate, \
+                 and save what its clients have written there"
+            ));
+        }
+
+        let selects_node_agent = consul.iter().any(|pod| !release::is_server(pod) && release::selects(service, pod));
+        let is_local =
+            service.spec.as_ref().is_some_and(|spec| spec.internal_traffic_policy.as_deref() == Some("Local"));
+
+        if release::leads_only_to_node_agents(service, consul) {
+            if release::target_ports(service).any(|port| DNS_PORTS.contains(&port.as_str())) {
+                obstacles.push(format!(
+                    "Service {name} leads to node agents, and Lictor's serve no DNS: move those ports to another Service"
+                ));
+            }
+        } else if selects_node_agent && is_local {
+            obstacles.push(format!(
+                "Service {name} will lead to the servers, which not every node has: set its internalTrafficPolicy to Cluster"
+            ));
         }
     }
 
@@ -203,6 +238,28 @@ mod tests {
             let policy = from_value(json!({"metadata": {"name": "p", "namespace": namespace}, "spec": spec})).unwrap();
             let obstacle = of_policies(&[policy], std::slice::from_ref(&consul), &lictor);
             assert_eq!(obstacle.is_some(), is_named, "{namespace}: {spec}");
+        }
+    }
+
+    #[test]
+    fn service_that_no_selector_can_move_is_named() {
+        let pod = |labels| from_value::<Pod>(json!({"metadata": {"labels": labels}})).unwrap();
+        let consul = [pod(json!({"component": "server", "role": "store"})), pod(json!({"component": "client"}))];
+        let lictor = [pod(json!({"role": "store"}))];
+        let node_agents = json!({"component": "client"});
+
+        for (selector, ports, policy, expected) in [
+            (&json!({"role": "store"}), &[8500][..], "Cluster", "leads to Lictor's servers too"),
+            (&node_agents, &[8500, 8600], "Cluster", "serve no DNS"),
+            (&node_agents, &[8600], "Local", "internalTrafficPolicy"),
+            (&node_agents, &[8600], "Cluster", ""),
+            (&node_agents, &[8500, 8502], "Local", ""),
+        ] {
+            let ports = Value::from_iter(ports.iter().map(|port| json!({"port": port})));
+            let spec = json!({"selector": selector, "ports": ports, "internalTrafficPolicy": policy});
+            let obstacles = of_selectors(&[from_value(json!({"spec": spec})).unwrap()], &consul, &lictor).concat();
+
+            assert!(obstacles.contains(expected) && obstacles.is_empty() == expected.is_empty(), "{spec}: {obstacles}");
         }
     }
 }

@@ -11,12 +11,13 @@ use kube::{Api, ResourceExt};
 use super::agent::{Agent, each};
 use super::catalog_sync::CatalogSync;
 use super::configuration::Configuration;
-use super::contents::Contents;
+use super::contents::{Contents, Kind};
 use super::objects::Objects;
 use super::running::{Member, Running};
 use super::snapshot::{Inspection, Snapshot};
 use super::{
-    Adoption, callers, controllers, gitops, locks, obstacles, overrides, registrations, release, replaced, server_names,
+    Adoption, callers, controllers, gitops, locks, obstacles, overrides, record, registrations, release, replaced,
+    restart, server_names,
 };
 use crate::cluster::list;
 use crate::output::counted;
@@ -76,6 +77,8 @@ impl Plan {
         plan.add_consul(adoption, &agents, &configs, &services).await?;
 
         let all_pods = list(&Api::<Pod>::all(cluster.client.clone()), ListParams::default(), "pods").await?;
+        plan.refuse(obstacles::of_selectors(&services, &pods, &restart::server_pods(adoption).await?));
+
         let mut callers = Vec::from_iter(callers::find(adoption, &agents, &services, &all_pods).await?);
         callers.push("Clients of DNS are not seen, nor those whose address is in a Secret or an image.".to_owned());
         plan.sections.push(("Callers", callers));
@@ -184,9 +187,17 @@ impl Plan {
         let Adoption { cluster, datacenter, flags, .. } = adoption;
         let consul = Agent::leader(agents).await?;
         let snapshot = Snapshot::save("Consul", &consul.client).await?;
-        let (Inspection { restore: mut lines, obstacles }, contents) =
+        let (Inspection { restore: mut lines, obstacles, stats }, contents) =
             tokio::try_join!(snapshot.inspect(), Contents::from_consul(&snapshot, &consul.client))?;
         self.refuse(obstacles.iter().map(|row| format!("change in Consul what cannot be imported: {row}")));
+
+        // Old releases of Consul save only the first.
+        let saved = stats.iter().find(|section| section.name == "ACLAuthMethod").map_or(0, |section| section.count);
+        let listed = contents.count(Kind::AuthMethod);
+        if saved < listed {
+            let fix = "upgrade Consul, or delete the others and create them again after the adoption";
+            self.refuse([format!("Consul's snapshot has only {saved} of its {listed} auth methods: {fix}")]);
+        }
 
         if let Some(name) = &contents.mesh_service {
             self.refuse([format!("Consul has a mesh ({name}): follow \"Replace consul-k8s\" in the manual instead")]);
@@ -194,6 +205,8 @@ impl Plan {
 
         let all = each(agents, registrations::read).await?;
         self.refuse(each(all.iter().zip(agents), |(of_agent, agent)| of_agent.obstacles(agent)).await?.concat());
+        self.refuse(record::require_room(&all).err().map(|error| error.to_string()));
+
         let count = all.iter().flat_map(|of_agent| of_agent.ids()).count();
         lines.push(format!("Registered again with Lictor's agents: {count} services and checks"));
 

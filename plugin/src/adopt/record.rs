@@ -1,8 +1,11 @@
 //! The progress of an adoption and what undoes it. It is a Secret, because registrations have tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufReader, Read};
 use std::time::Duration;
 
+use flate2::Compression;
+use flate2::read::{GzDecoder, GzEncoder};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::PostParams;
@@ -18,6 +21,11 @@ use crate::datacenter::Datacenter;
 use crate::{Error, Result};
 
 const KEY: &str = "adoption.json";
+/// A Secret holds 1 MiB. This leaves room for the record's other fields.
+const REGISTRATIONS_BYTES_MAX: usize = 900 << 10;
+/// A larger record is compressed. Release 0.5.0 reads only one that is not.
+const PLAIN_BYTES_MAX: usize = 512 << 10;
+const DECOMPRESSED_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Stage {
@@ -82,8 +90,7 @@ impl Record {
 
         let content = secret.data.as_ref().and_then(|data| data.get(KEY)).map_or(&[][..], |content| &content.0);
         // The parser's error could quote a token.
-        let record: Self =
-            serde_json::from_slice(content).map_err(|_| Error::new(format!("Secret {name} is not of this command")))?;
+        let record = decode(content).map_err(|_| Error::new(format!("Secret {name} is not of this command")))?;
         if record.release != release.name {
             return Err(Error::new(format!("Secret {name} records the adoption of the release {}", record.release)));
         }
@@ -131,7 +138,7 @@ impl Record {
         self.writes += 1;
 
         let name = name(&adoption.datacenter);
-        let content = serde_json::to_vec(self).map_err(Error::during("encode the progress"))?;
+        let content = encode(self)?;
         let mut secret = Secret { data: Some([(KEY.to_owned(), ByteString(content))].into()), ..Secret::default() };
         secret.metadata.name = Some(name.clone());
         secret.metadata.resource_version.clone_from(&self.resource_version);
@@ -147,5 +154,69 @@ impl Record {
             Err(error) => return Err(error),
         }
         Ok(())
+    }
+}
+
+/// Fails if a record with these could not be saved.
+pub(super) fn require_room(registrations: &[Registrations]) -> Result<()> {
+    let bytes = encode(&registrations)?.len();
+    if bytes <= REGISTRATIONS_BYTES_MAX {
+        return Ok(());
+    }
+
+    Err(Error::new(format!(
+        "the agents' registrations take {bytes} bytes, and {REGISTRATIONS_BYTES_MAX} fit into a Secret: deregister some, \
+         and register them again after the adoption"
+    )))
+}
+
+fn encode(content: &impl Serialize) -> Result<Vec<u8>> {
+    const ENCODE: &str = "encode the progress";
+    let plain = serde_json::to_vec(content).map_err(Error::during(ENCODE))?;
+    if plain.len() <= PLAIN_BYTES_MAX {
+        return Ok(plain);
+    }
+
+    let mut compressed = Vec::new();
+    GzEncoder::new(&plain[..], Compression::default()).read_to_end(&mut compressed).map_err(Error::during(ENCODE))?;
+    Ok(compressed)
+}
+
+fn decode(content: &[u8]) -> serde_json::Result<Record> {
+    if content.starts_with(b"{") {
+        return serde_json::from_slice(content);
+    }
+    serde_json::from_reader(BufReader::new(GzDecoder::new(content).take(DECOMPRESSED_BYTES_MAX)))
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_runtime::{Rng, SeededRng};
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    fn registrations(count: usize, token: impl Fn() -> String) -> Vec<Registrations> {
+        let request = |number| json!({"path": "", "body": {"ID": number, "Notes": "n".repeat(500)}, "token": token()});
+        vec![from_value(json!({"node": "n1", "requests": Value::from_iter((0..count).map(request))})).unwrap()]
+    }
+
+    #[test]
+    fn small_and_large_records_fit_a_secret_and_are_read_again() {
+        for count in [1, 5000] {
+            let record = Record { registrations: registrations(count, String::new), ..Record::default() };
+            let content = encode(&record).unwrap();
+
+            assert!(content.len() < 1 << 20 && require_room(&record.registrations).is_ok());
+            assert_eq!(decode(&content).unwrap().registrations[0].ids().count(), count);
+        }
+    }
+
+    #[test]
+    fn registrations_that_do_not_fit_are_rejected() {
+        let rng = SeededRng::new(1);
+        let token = || String::from_iter((0..200).map(|_| rng.below(u64::MAX).to_string()));
+
+        assert!(require_room(&registrations(1000, token)).is_err());
     }
 }

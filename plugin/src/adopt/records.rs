@@ -34,7 +34,25 @@ pub(super) struct Service {
     pub address: String,
     pub meta: BTreeMap<String, String>,
     port: i64,
+    ports: Vec<NamedPort>,
     tags: Vec<String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct NamedPort {
+    name: String,
+    port: i64,
+    default: bool,
+}
+
+impl Service {
+    /// Consul stores no `Port` beside named ports, and Lictor stores the default one.
+    pub(super) fn settle_port(&mut self) {
+        if let (0, Some(named)) = (self.port, self.ports.iter().find(|named| named.default)) {
+            self.port = named.port;
+        }
+    }
 }
 
 /// Its status changes by itself.

@@ -124,14 +124,15 @@ impl Release {
         }
     }
 
-    /// The private key of its CA. Only node agents mount it, but it may also be beside the certificate, or generated.
-    pub(super) async fn ca_key(&self, cluster: &Cluster) -> Result<Option<String>> {
+    /// The keys that may be its CA's. Only node agents mount that, but it may also be beside the certificate, or generated.
+    pub(super) async fn possible_ca_keys(&self, cluster: &Cluster) -> Result<Vec<String>> {
+        let mut keys = Vec::new();
+
         for volume in ["consul-ca-key", "consul-ca-cert"] {
-            if let Some(key) = self.mounted_secret(cluster, volume, "tls.key").await? {
-                return Ok(Some(key));
-            }
+            keys.extend(self.mounted_secret(cluster, volume, "tls.key").await?);
         }
-        self.secret(cluster, &format!("{}-ca-key", self.prefix()), "tls.key").await
+        keys.extend(self.secret(cluster, &format!("{}-ca-key", self.prefix()), "tls.key").await?);
+        Ok(keys)
     }
 
     async fn secret(&self, cluster: &Cluster, name: &str, key: &str) -> Result<Option<String>> {
@@ -158,10 +159,10 @@ pub(super) fn config_directory(pod: &Pod) -> Option<ConfigDirectory> {
     Some(ConfigDirectory { config_map: volume.config_map.as_ref()?.name.clone(), path: mount.mount_path.clone() })
 }
 
-/// Lictor's node agents serve no DNS, so a Service with any other port than HTTP or HTTPS must lead to its servers.
+/// Whether `service` leads to the API of node agents, whose restrictions and default token the servers lack.
 pub(super) fn leads_only_to_node_agents(service: &Service, pods: &[Pod]) -> bool {
     let selects_server = pods.iter().any(|pod| is_server(pod) && selects(service, pod));
-    !selects_server && target_ports(service).all(|port| ["8500", "http", "8501", "https"].contains(&port.as_str()))
+    !selects_server && target_ports(service).any(|port| ["8500", "http", "8501", "https"].contains(&port.as_str()))
 }
 
 /// By number or by name.
@@ -174,7 +175,7 @@ pub(super) fn target_ports(service: &Service) -> impl Iterator<Item = String> {
     })
 }
 
-fn selects(service: &Service, pod: &Pod) -> bool {
+pub(super) fn selects(service: &Service, pod: &Pod) -> bool {
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref()).filter(|labels| !labels.is_empty());
     selector.is_some_and(|labels| labels.iter().all(|(key, value)| pod.labels().get(key) == Some(value)))
 }

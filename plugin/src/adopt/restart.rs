@@ -1,6 +1,7 @@
 //! Restarts Lictor's servers with their new configuration. They have no client yet, so all restart at once.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, ListParams};
 use kube::{Api, ResourceExt};
 use lictor_crds::v1alpha1::TlsPhase;
@@ -42,7 +43,7 @@ pub(super) async fn outdated_servers(adoption: &Adoption<'_>, tls: Option<&Serve
 
 async fn require_current(adoption: &Adoption<'_>, tls: Option<&ServerTls>) -> Result<()> {
     let revision = current_revision(adoption).await?;
-    let mut current = list(&switch::pods(adoption), servers(adoption), "the servers' pods").await?;
+    let mut current = server_pods(adoption).await?;
     current.retain(|pod| {
         pods::is_ready(pod)
             && pod.metadata.deletion_timestamp.is_none()
@@ -69,6 +70,10 @@ async fn current_revision(adoption: &Adoption<'_>) -> Result<String> {
 
     let status = set.status.filter(|status| status.observed_generation == set.metadata.generation);
     status.and_then(|status| status.update_revision).ok_or_else(|| Error::new("Kubernetes has not seen its change"))
+}
+
+pub(super) async fn server_pods(adoption: &Adoption<'_>) -> Result<Vec<Pod>> {
+    list(&switch::pods(adoption), servers(adoption), "the servers' pods").await
 }
 
 fn servers(adoption: &Adoption<'_>) -> ListParams {

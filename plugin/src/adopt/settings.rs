@@ -12,6 +12,7 @@ use lictor_operator::shared::Agents;
 use serde_json::Value;
 
 use super::plan::Findings;
+use super::restrictions;
 use super::running::Running;
 
 /// How the keys begin that only make Consul's own cluster work, or whose result is in its snapshot.
@@ -45,6 +46,11 @@ const INDISPENSABLE: &str = "acl checks http_config.allow http_config.block serv
 /// A key or value with one of these words goes into a Secret.
 const SECRET_WORDS: [&str; 6] = ["token", "secret", "password", "authorization", "\"header\"", "@"];
 
+/// Where the chart has the agents' certificates. Only their CA and names are carried over.
+const CHART_CERTIFICATES: [&str; 2] = ["/consul/tls/server/tls.crt", "/consul/tls/client/tls.crt"];
+/// How the keys begin that only DNS reads.
+const OF_DNS: &str = "alt_domain dns_config. recursors";
+
 /// One agent's configuration.
 pub(super) struct Observed {
     pub pod: Pod,
@@ -64,6 +70,7 @@ pub(super) fn classify(group: &[Observed], agents: Agents, findings: &mut Findin
     let noun = noun(agents);
     for agent in group {
         review(agent, noun, findings);
+        findings.obstacles.extend(restrictions::obstacles(agent, agents));
     }
 
     let mut carried = Carried::default();
@@ -80,6 +87,14 @@ pub(super) fn classify(group: &[Observed], agents: Agents, findings: &mut Findin
         }
 
         match common_value(group, agents, key) {
+            Some(value) if is_listed("checks services", key) && runs_script(&value) => {
+                findings
+                    .obstacles
+                    .insert(format!("Lictor's agents run no script: replace that in {key} of the {noun}"));
+            }
+            Some(Value::String(address)) if key.starts_with("telemetry.") && address.starts_with("unix://") => {
+                leave_out(key, noun, "Lictor sends metrics only by UDP", findings);
+            }
             Some(value) if is_secret(key, &value) => drop(carried.secret.insert(key.clone(), value)),
             Some(value) => drop(carried.plain.insert(key.clone(), value)),
             None => leave_out(key, noun, "it differs between their pods", findings),
@@ -87,6 +102,15 @@ pub(super) fn classify(group: &[Observed], agents: Agents, findings: &mut Findin
     }
 
     carried
+}
+
+/// Lictor's node agents serve no DNS, so a query that reached one of Consul's gets the servers' settings.
+pub(super) fn leave_dns_to_servers(of_node_agents: &mut Carried, of_servers: &Carried, findings: &mut Findings) {
+    for (key, value) in of_node_agents.plain.extract_if(.., |key, _| is_listed(OF_DNS, key)) {
+        if of_servers.plain.get(&key) != Some(&value) {
+            leave_out(&key, noun(Agents::NodeAgents), "the servers answer all DNS queries", findings);
+        }
+    }
 }
 
 pub(super) fn noun(agents: Agents) -> &'static str {
@@ -116,6 +140,11 @@ fn review(Observed { pod, running, sources }: &Observed, noun: &str, findings: &
     }
 
     let value = |key: &str| sources.values.get(key).unwrap_or(&Value::Null);
+    let certificate = value("tls.https.cert_file").as_str().or(value("tls.defaults.cert_file").as_str());
+    if running.https.is_open() && certificate.is_some_and(|path| !CHART_CERTIFICATES.contains(&path)) {
+        leave_out("tls.https.cert_file", noun, "it is not the certificate of the chart's global.tls", findings);
+    }
+
     let items = |key: &str| value(key).as_array().map_or(&[][..], Vec::as_slice);
     let is_current = (!running.has_acls()
         || running.has_key_list_policy == (*value("acl.enable_key_list_policy") == true))
@@ -168,6 +197,18 @@ fn with_variables(value: &Value, pod: &Pod) -> Option<Value> {
     }
 
     serde_json::from_str(&json).ok()
+}
+
+fn runs_script(definitions: &Value) -> bool {
+    let is_command = |name: &str| ["args", "scriptargs", "script_args"].contains(&name.to_ascii_lowercase().as_str());
+
+    match definitions {
+        Value::Array(items) => items.iter().any(runs_script),
+        Value::Object(fields) => {
+            fields.iter().any(|(name, value)| (is_command(name) && value.get(0).is_some()) || runs_script(value))
+        }
+        _ => false,
+    }
 }
 
 fn is_secret(key: &str, value: &Value) -> bool {
@@ -225,11 +266,27 @@ mod tests {
         for (config, running) in [
             (r#"acl { tokens { default = "hush-N" } }"#, json!({})),
             ("acl { invention = true }", json!({})),
+            (r#"service { name = "a" check { args = ["true"] } }"#, json!({})),
+            (r#"tls { https { cert_file = "/company/tls.crt" } }"#, json!({"HTTPSAddrs": ["tcp://0.0.0.0:8501"]})),
+            (r#"http_config { allow_write_http_from = ["10.0.0.0/8"] }"#, json!({"AllowWriteHTTPFrom": [1]})),
             ("", json!({"HTTPBlockEndpoints": ["/v1/kv"]})),
             ("", json!({"VerifyIncoming": true, "HTTPSAddrs": ["tcp://0.0.0.0:8501"]})),
         ] {
             let obstacles = classified(config, &running).1.obstacles;
             assert!(obstacles.first().is_some_and(|line| !line.contains("hush")), "{config} {running}");
         }
+    }
+
+    #[test]
+    fn keys_that_node_agents_cannot_apply_are_named() {
+        let config =
+            r#"alt_domain = "a" dns_config { only_passing = true } telemetry { dogstatsd_addr = "unix:///d" }"#;
+        let (mut carried, mut findings) = classified(config, &json!({}));
+        let of_servers = Carried { plain: [("alt_domain".into(), "a".into())].into(), ..Carried::default() };
+        leave_dns_to_servers(&mut carried, &of_servers, &mut findings);
+
+        let named = Vec::from_iter(findings.differences.iter().filter_map(|line| line.split(' ').next()));
+        assert_eq!(named, ["dns_config.only_passing", "telemetry.dogstatsd_addr"]);
+        assert_eq!(carried.plain, Values::new());
     }
 }

@@ -29,6 +29,15 @@ pub(super) struct Inspection {
     pub restore: Vec<String>,
     #[serde(default)]
     pub obstacles: Vec<String>,
+    pub stats: Vec<Section>,
+}
+
+/// The records of one kind.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Section {
+    pub name: String,
+    pub count: usize,
 }
 
 /// A line of `server/src/archive/listing.rs`.

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use lictor_client::{Client, ClientSettings};
+use lictor_identity::ServerCa;
 use x509_parser::extensions::GeneralName;
 
 use super::Adoption;
@@ -43,7 +44,11 @@ impl ServerTls {
             return Ok(Some(Self { ca, ca_key: None, names }));
         }
 
-        let ca_key = release.ca_key(cluster).await?.filter(|_| datacenter.spec.tls.issuer_ref.is_none());
+        // With cert-manager, the key beside the CA's certificate is that of a server.
+        let mut keys = release.possible_ca_keys(cluster).await?;
+        keys.retain(|key| ServerCa::from_pem(&ca, key).is_ok());
+
+        let ca_key = keys.pop().filter(|_| datacenter.spec.tls.issuer_ref.is_none());
         if ca_key.is_none() {
             let fix = "name a Secret with its tls.crt and tls.key in spec.tls.caSecretName, or its issuer in issuerRef";
             findings.obstacles.insert(format!("clients of HTTPS trust Consul's CA, which the datacenter lacks: {fix}"));

@@ -1,7 +1,6 @@
 //! `adopt --undo`: lets Consul serve again, with the state that it had at the fence.
 
 use kube::ResourceExt;
-use kube::api::ListParams;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -9,8 +8,7 @@ use super::agent::Agent;
 use super::contents::{Contents, Kind};
 use super::record::{Record, Stage};
 use super::records::{Access, Stored};
-use super::{Adoption, controllers, fence, import, locks, registrations, release, switch, with_rejections};
-use crate::cluster::list;
+use super::{Adoption, controllers, fence, import, locks, registrations, release, restart, switch, with_rejections};
 use crate::output::counted;
 use crate::servers::Servers;
 use crate::{Error, Report, Result};
@@ -83,12 +81,9 @@ async fn stop_lictor(adoption: &Adoption<'_>) -> Result<()> {
     switch::remove_lictor_agents(adoption).await?;
     cluster.patch(datacenter, json!({"spec": {"hibernate": true}})).await?;
 
-    let have_stopped = async || {
-        let servers = ListParams::default().labels(&datacenter.names.selector_text());
-        match list(&switch::pods(adoption), servers, "the servers' pods").await?.first() {
-            Some(pod) => Err(Error::new(format!("pod {} exists", pod.name_any()))),
-            None => Ok(()),
-        }
+    let have_stopped = async || match restart::server_pods(adoption).await?.first() {
+        Some(pod) => Err(Error::new(format!("pod {} exists", pod.name_any()))),
+        None => Ok(()),
     };
     adoption.until("Lictor's operator, which must run, to stop the servers", have_stopped).await
 }

@@ -97,6 +97,7 @@ fn what_was_not_read_is_named_and_leaves_no_values() {
     for (input, named) in [
         ("acls: true".to_owned(), "File 1.yaml"),
         ("{global: {team: a}, registry: {server: {extraConfig: '{}'}}}".into(), "may be an alias"),
+        (format!("{{global: {{team: a}}, platform: {{store: {ACLS}}}}}"), "has platform"),
         ("[{op: add, path: /spec/values/global, value: {}}]".into(), "File 1.yaml"),
         ("{resources: [a.yaml], patches: [{path: b.yaml}]}".into(), "render it first"),
         (object("HelmRelease", "spec: {values: {server: {storage: 1Gi}}}"), "not in the input"),
@@ -298,4 +299,11 @@ fn old_replica_set_does_not_count() {
     };
 
     assert_eq!([0, 1].map(is_blocked), [false, true]);
+}
+
+#[test]
+fn empty_datacenter_gets_no_label_of_consuls_servers() {
+    let (spec, _, file) = convert(&[STORE, "server: {extraLabels: {role: store}}"]);
+
+    assert!(!spec.to_string().contains("role") && file.contains("server.extraLabels"), "{file}");
 }

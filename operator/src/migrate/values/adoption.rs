@@ -27,6 +27,13 @@ pub(super) fn convert(values: &mut Conversion, release: Option<&str>, namespace:
     if let Some(Value::Object(agents)) = spec.get_mut("nodeAgents") {
         agents.remove("enabled");
     }
+    // A Service that selects Consul's servers by these labels would lead to the empty datacenter too.
+    if let Some(Value::Object(metadata)) = spec.pointer_mut("/servers/podTemplate/metadata")
+        && metadata.remove("labels").is_some()
+    {
+        let message = "is left out, so that no Service selects both sides: add the labels after the adoption";
+        values.note(Warning, "server.extraLabels", message);
+    }
     // The adoption retains the first two, and its plan names any member that uses the third.
     for key in ["dns.clusterIP", "ui.ingress", "server.exposeGossipAndRPCPorts"] {
         values.take(key);

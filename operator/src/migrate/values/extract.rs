@@ -77,9 +77,9 @@ impl Layer {
         if given.get("sops").is_some() || document.get("sops").is_some() {
             layer.problems.push("is encrypted by SOPS: decrypt it first".to_owned());
         }
-        if let (None, Some(key)) = (alias(&given), dependencies(&given).first()) {
+        if let (None, Some(key)) = (alias(&given), possible_alias(&given)) {
             let fix = "pass Consul's values under the key consul, and no other chart's";
-            layer.problems.push(format!("has {key}, which may be an alias of Consul's chart: {fix}"));
+            layer.problems.push(format!("has {key}, which may be an alias of Consul's chart, or contain it: {fix}"));
         }
         if let Some(key) = OF_OTHER_CHART.iter().find(|key| layer.values.get(key).is_some()) {
             layer.problems.push(format!("has {key}, so it is of another chart than HashiCorp's, such as Bitnami's"));
@@ -166,15 +166,30 @@ fn has_only_own_keys(values: &Value) -> bool {
     values.as_object().is_some_and(|fields| !fields.is_empty() && fields.keys().all(is_own))
 }
 
-/// The keys under which an umbrella chart may have them: `consul`, or an alias.
-fn dependencies(values: &Value) -> Vec<&String> {
+/// The fields that Consul's chart lacks.
+fn foreign_fields(values: &Value) -> impl Iterator<Item = (&String, &Value)> {
     let is_own = |key: &str| {
         let others = DISTINCTIVE.split_whitespace().map(|pointer| &pointer[1..]).chain(RARE.split_whitespace());
         COMMON.into_iter().chain(others).any(|own| own == key)
     };
 
-    let fields = values.as_object().into_iter().flatten();
-    fields.filter(|(key, value)| !is_own(key) && has_sections(value)).map(|(key, _)| key).collect()
+    values.as_object().into_iter().flatten().filter(move |(key, _)| !is_own(key))
+}
+
+/// The keys under which an umbrella chart may have them: `consul`, or an alias.
+fn dependencies(values: &Value) -> Vec<&String> {
+    foreign_fields(values).filter(|(_, value)| has_sections(value)).map(|(key, _)| key).collect()
+}
+
+/// The first key that may have them at any depth, because a dependency can be an umbrella chart too.
+fn possible_alias(values: &Value) -> Option<&String> {
+    foreign_fields(values).find(|(_, value)| has_sections(value) || contains_consul(value)).map(|(key, _)| key)
+}
+
+fn contains_consul(values: &Value) -> bool {
+    is_distinctive(values)
+        || has_sections(&values["consul"])
+        || foreign_fields(values).any(|(_, value)| contains_consul(value))
 }
 
 /// The one dependency that is known to be Consul.
