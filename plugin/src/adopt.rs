@@ -180,8 +180,13 @@ impl Adoption<'_> {
     /// Does all that needs no fence.
     async fn prepare(&self, record: &mut Record, agents: &[Agent]) -> Result<()> {
         self.progress("giving the datacenter Consul's configuration");
-        let mut findings = plan::Findings::default();
-        let configuration = Configuration::read(self, agents, &mut findings).await?;
+        let read = async || {
+            let mut findings = plan::Findings::default();
+            Ok((Configuration::read(self, agents, &mut findings).await?, findings))
+        };
+        // A server that was just replaced cannot read a token before it has a leader.
+        let (configuration, mut findings) = self.until("Consul's configuration", read).await?;
+
         // A run that continues has made no plan.
         if let Some(obstacle) = findings.obstacles.pop_first() {
             return Err(Error::new(obstacle));

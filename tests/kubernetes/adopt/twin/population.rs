@@ -79,8 +79,7 @@ fn wait_until_passing(clients: &Clients<'_>, name: &str) -> Outcome {
 fn create_access(clients: &Clients<'_>) -> Outcome {
     let Clients { harness, scenario, ui, .. } = clients;
     if scenario.acls == Acls::Managed {
-        let first =
-            harness.eventually("ACLs", seconds(90), || clients.call(ui, "", "PUT /v1/acl/bootstrap", &Value::Null))?;
+        let first = harness.eventually("ACLs", seconds(90), || bootstrap(clients))?;
         let token = json!({"SecretID": MANAGEMENT, "Policies": [{"Name": "global-management"}]});
         let create = || clients.call(ui, first["SecretID"].as_str().unwrap_or_default(), "PUT /v1/acl/token", &token);
         harness.eventually("the management token", seconds(60), create)?;
@@ -116,6 +115,24 @@ fn create_access(clients: &Clients<'_>) -> Outcome {
 
     let binding = json!({"AuthMethod": "pods", "BindType": "service", "BindName": "${serviceaccount.name}"});
     clients.manage("PUT /v1/acl/binding-rule", &binding).map(drop)
+}
+
+/// Consul may apply a bootstrap although its response fails. Its error then says how to allow another.
+fn bootstrap(clients: &Clients<'_>) -> Outcome<Value> {
+    let response = clients.call(&clients.ui, "", "PUT /v1/acl/bootstrap", &Value::Null);
+
+    if let Err(error) = &response
+        && let Some((_, rest)) = error.split_once("reset index: ")
+        && let Some((index, _)) = rest.split_once(')')
+    {
+        let script = format!(
+            "for pod in $(kubectl get pods -n consul -l release=consul,component=server -o name); do
+               kubectl exec -n consul $pod -- sh -c 'echo {index} >/consul/data/acl-bootstrap-reset'
+             done"
+        );
+        shell(clients.harness, &script)?;
+    }
+    response
 }
 
 /// What the chart's sync makes of the Service `shop` and of the service `legacy`.
