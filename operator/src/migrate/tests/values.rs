@@ -112,7 +112,7 @@ fn release_is_read_as_its_tool_installs_it() {
         (&json!("allow"), &Value::Null)
     );
     let flux = |fields: &str| object("HelmRelease", &format!("{{chart: {{spec: {{chart: consul, {fields}}}}}}}"));
-    for (version, agents) in [("0.49.0", json!({})), ("1.0.0", Value::Null)] {
+    for (version, agents) in [("0.49.0", json!({"useNodeName": true})), ("1.0.0", Value::Null)] {
         assert_eq!(convert(&flux(&format!("version: {version}"))).0["nodeAgents"], agents);
     }
     assert_worst(&flux("valuesFiles: [values.yaml, prod.yaml]"), Refused, "more values are in prod.yaml:");
