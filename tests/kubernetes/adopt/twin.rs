@@ -75,18 +75,23 @@ pub(crate) fn stand_in_moves(Fixture { harness, .. }: &Fixture) -> Outcome {
 pub(crate) fn finds_the_faults_of_the_release(Fixture { harness, .. }: &Fixture) -> Outcome {
     let chart = Chart::from_env()?;
     let guide = Guide::of_release(harness, V0_5_0)?;
+    let undo_fault = ("an undo without a leader", "before its servers have a leader");
     let mut missing = BTreeSet::from([
         ("a list that Consul denied", "?recurse at the UI with reader: 403"),
         ("a service without its node's address", "DNS orders.service: orders.service.consul."),
-        ("an undo without a leader", "before its servers have a leader"),
+        undo_fault,
     ]);
 
-    for seed in seeds(5 * SEEDS)? {
+    for seed in seeds(25 * SEEDS)? {
         let scenario = Scenario::generate(seed, &chart);
         // That release refuses these, or lacks the step.
-        let is_refused = [Feature::Injector, Feature::Alias].iter().any(|feature| scenario.has(*feature))
+        let is_refused = [Feature::Injector, Feature::Alias, Feature::Sync].iter().any(|feature| scenario.has(*feature))
             || (scenario.has(Feature::NodeAgents) && scenario.has(Feature::Definitions));
         if is_refused || scenario.tls != Tls::Off || scenario.step.is_none_or(|step| step.starts_with("giving")) {
+            continue;
+        }
+        // Each seed takes minutes.
+        if missing.iter().eq([&undo_fault]) && !scenario.events.contains(&Event::Undo) {
             continue;
         }
 
