@@ -51,6 +51,10 @@ pub struct RedirectConfig {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub virtual_interfaces: Vec<String>,
+    /// Further TCP ports of the sidecar whose callers wait while it restarts, as those of `outbound_port` and `dns_port` do.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub held_ports: Vec<u16>,
 }
 
 impl RedirectConfig {
@@ -88,6 +92,7 @@ impl Default for RedirectConfig {
             exclude_outbound_cidrs: Vec::new(),
             exclude_uids: Vec::new(),
             virtual_interfaces: Vec::new(),
+            held_ports: Vec::new(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Changes the `nat` table through the host's iptables commands: for `connect redirect-traffic`, and for pods on
+//! Changes the `nat` and `raw` tables through the host's iptables commands: for `connect redirect-traffic`, and for pods on
 //! kernels without nf_tables.
 
 use std::io::{self, Write};
@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::Error;
+use crate::hold::Holds;
 use crate::rules::{Action, Condition, Protocol, Rule, Rules};
 
 /// Seconds to wait for the xtables lock.
@@ -36,7 +37,11 @@ impl Family {
 /// # Errors
 /// Neither `iptables` nor `iptables-legacy` can read the table, or the kernel rejects the changes.
 pub fn update_nat(family: Family, changes: &dyn Fn(&str) -> String) -> Result<(), Error> {
-    let list = |command: String| run(&command, &["-t", "nat", "-S"], "").map(|rules| (command, rules));
+    update_table("nat", family, changes)
+}
+
+fn update_table(table: &str, family: Family, changes: &dyn Fn(&str) -> String) -> Result<(), Error> {
+    let list = |command: String| run(&command, &["-t", table, "-S"], "").map(|rules| (command, rules));
     let name = if family == Family::Ipv4 { "iptables" } else { "ip6tables" };
     // On most distributions `iptables` is the variant that needs nf_tables.
     let (command, current) =
@@ -51,6 +56,42 @@ pub(crate) fn apply(rules: &Rules) -> Result<(), Error> {
     }
     // Last, because it holds the probe's rule.
     update(Family::Ipv4)
+}
+
+pub(crate) fn hold(holds: &Holds) -> Result<(), Error> {
+    let update = |family| update_table("raw", family, &|current| hold_changes(holds, family, current));
+    update(Family::Ipv4)?;
+    if Path::new(IPV6_ADDRESSES).exists() {
+        update(Family::Ipv6)?;
+    }
+    Ok(())
+}
+
+fn hold_changes(holds: &Holds, family: Family, current: &str) -> String {
+    const CHAIN: &str = "LICTOR_HOLD";
+    // `u32` counts from the IP header, which has no options in the kernel's own packets.
+    let (header, unreachable) = match family {
+        Family::Ipv4 => (20, "-p icmp --icmp-type port-unreachable"),
+        Family::Ipv6 => (40, "-p icmpv6 --icmpv6-type port-unreachable"),
+    };
+    let sequence = header + 4;
+    let quoted_ports = header + 8 + header;
+
+    let mut lines = vec!["*raw".to_owned(), format!(":{CHAIN} - [0:0]")];
+    let jump = format!("-A OUTPUT -j {CHAIN}");
+    if !current.lines().any(|line| line == jump) {
+        lines.push(jump);
+    }
+
+    for ports in &holds.tcp {
+        let source = format!("--sport {}:{}", ports.start(), ports.end());
+        lines.push(format!("-A {CHAIN} -p tcp {source} --tcp-flags RST RST -m u32 --u32 {sequence}=0 -j DROP"));
+    }
+    if let Some(port) = holds.udp {
+        lines.push(format!("-A {CHAIN} -o lo {unreachable} -m u32 --u32 {quoted_ports}&0xFFFF={port} -j DROP"));
+    }
+
+    format!("{}\nCOMMIT\n", lines.join("\n"))
 }
 
 fn changes(rules: &Rules, family: Family, current: &str) -> String {

@@ -12,6 +12,7 @@
 pub mod cni;
 mod config;
 mod error;
+mod hold;
 pub mod iptables;
 mod netlink;
 mod nftables;
@@ -29,6 +30,7 @@ pub use config::{
     name_servers,
 };
 pub use error::Error;
+use hold::Holds;
 pub use probe::{RULES_MISSING_EXIT_CODE, verify};
 use rules::Rules;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -38,7 +40,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 pub enum Backend {
     /// The table `inet lictor`.
     Nftables,
-    /// The chains `LICTOR_OUTPUT` and `LICTOR_INBOUND` of the `nat` table.
+    /// The chains `LICTOR_OUTPUT` and `LICTOR_INBOUND` of the `nat` table, and `LICTOR_HOLD` of the `raw` table.
     Iptables,
 }
 
@@ -50,12 +52,17 @@ pub fn apply(config: &RedirectConfig) -> Result<Backend, Error> {
     let rules = Rules::new(config)?;
     // The rule for forwarded packets needs a further kernel module, without which a pod must still start.
     let reduced = Rules::new(config)?.without_forwarding();
+    let holds = Holds::new(config);
 
     match nftables::apply(&rules).or_else(|_| nftables::apply(&reduced)) {
-        Ok(()) => Ok(Backend::Nftables),
+        Ok(()) => nftables::hold(&holds).map(|()| Backend::Nftables),
         Err(Error::NftablesUnavailable(cause)) => {
             match iptables::apply(&rules).or_else(|_| iptables::apply(&reduced)) {
-                Ok(()) => Ok(Backend::Iptables),
+                Ok(()) => {
+                    // These need the modules of the table `raw` and the match `u32`, without which a pod must still start.
+                    let _optional = iptables::hold(&holds);
+                    Ok(Backend::Iptables)
+                }
                 Err(Error::IptablesNotFound(_)) => Err(Error::NftablesUnavailable(cause)),
                 Err(error) => Err(error),
             }

@@ -2,10 +2,13 @@
 //!
 //! Constants are those of `linux/netfilter/nf_tables.h`. Every expression uses register 1, which holds 16 bytes.
 
+use std::ops::RangeInclusive;
+
 use ipnet::IpNet;
 use rustix::io::Errno;
 
 use crate::Error;
+use crate::hold::Holds;
 use crate::netlink::{self, Attributes, Message, NLM_F_APPEND, NLM_F_CREATE};
 use crate::rules::{Action, Condition, Protocol, Rule, Rules};
 
@@ -20,6 +23,9 @@ const NFT_MSG_NEWRULE: u16 = 6;
 const NF_INET_PRE_ROUTING: u32 = 0;
 const NF_INET_LOCAL_OUT: u32 = 3;
 const NF_IP_PRI_NAT_DST: i32 = -100;
+/// Before connection tracking, which would end the tracked attempt and undo the redirection of the port.
+const NF_IP_PRI_RAW: i32 = -300;
+const NF_DROP: u32 = 0;
 const NF_ACCEPT: u32 = 1;
 const NFPROTO_IPV4: u8 = 2;
 const NFPROTO_IPV6: u8 = 10;
@@ -40,11 +46,51 @@ const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const RTN_LOCAL: u32 = 2;
 
+/// Offsets in a TCP or UDP header.
+const SOURCE_PORT: u32 = 0;
+const DESTINATION_PORT: u32 = 2;
+const TCP_SEQUENCE: u32 = 4;
+const TCP_FLAGS: u32 = 13;
+const TCP_RST: u8 = 0x04;
+/// For ICMP and ICMPv6: the protocol, the type and code of "port unreachable", and the offset of the quoted UDP header.
+const PORT_UNREACHABLE: [(u8, [u8; 2], u32); 2] = [(1, [3, 3], 8 + 20), (58, [1, 4], 8 + 40)];
+
 /// An expression's name and its attributes.
 type Expression = (&'static str, Attributes);
 
 pub(crate) fn apply(rules: &Rules) -> Result<(), Error> {
-    netlink::commit(&messages(rules)).map_err(|error| match Errno::from_io_error(&error) {
+    commit(&messages(rules))
+}
+
+/// Adds the chain `hold` to the table that [`apply`] has created.
+pub(crate) fn hold(holds: &Holds) -> Result<(), Error> {
+    const CHAIN: &str = "hold";
+    let mut messages = vec![chain(CHAIN, "filter", NF_INET_LOCAL_OUT, NF_IP_PRI_RAW)];
+
+    for ports in &holds.tcp {
+        let mut refusal = condition(&Condition::Protocol(Protocol::Tcp));
+        refusal.extend([transport(TCP_FLAGS, 1), and(&[TCP_RST]), compare(NFT_CMP_EQ, &[TCP_RST])]);
+        refusal.extend([transport(TCP_SEQUENCE, 4), compare(NFT_CMP_EQ, &[0; 4])]);
+        refusal.extend(port_in(SOURCE_PORT, ports));
+        refusal.push(verdict(NF_DROP));
+        messages.push(rule(CHAIN, refusal));
+    }
+
+    for (protocol, kind, quoted) in PORT_UNREACHABLE {
+        let Some(port) = holds.udp else { break };
+        let mut refusal = vec![meta(NFT_META_L4PROTO), compare(NFT_CMP_EQ, &[protocol])];
+        refusal.extend(condition(&Condition::Local));
+        refusal.extend([transport(0, 2), compare(NFT_CMP_EQ, &kind)]);
+        refusal.extend(port_in(quoted + DESTINATION_PORT, &(port..=port)));
+        refusal.push(verdict(NF_DROP));
+        messages.push(rule(CHAIN, refusal));
+    }
+
+    commit(&messages)
+}
+
+fn commit(messages: &[Message]) -> Result<(), Error> {
+    netlink::commit(messages).map_err(|error| match Errno::from_io_error(&error) {
         Some(Errno::PERM) => Error::NotPermitted,
         // No nfnetlink, no nf_tables, or no module for the chain type or an expression.
         Some(Errno::PROTONOSUPPORT | Errno::AFNOSUPPORT | Errno::OPNOTSUPP | Errno::NOENT) => {
@@ -59,8 +105,10 @@ fn messages(rules: &Rules) -> Vec<Message> {
     let mut messages = vec![table(NFT_MSG_NEWTABLE), table(NFT_MSG_DELTABLE), table(NFT_MSG_NEWTABLE)];
     let chains = [("output", NF_INET_LOCAL_OUT, &rules.output), ("inbound", NF_INET_PRE_ROUTING, &rules.inbound)];
     for (name, hook, rules) in chains {
-        messages.push(chain(name, hook));
-        messages.extend(rules.iter().map(|it| rule(name, it)));
+        messages.push(chain(name, "nat", hook, NF_IP_PRI_NAT_DST));
+        for Rule { conditions, action: decision } in rules {
+            messages.push(rule(name, conditions.iter().flat_map(condition).chain(action(*decision))));
+        }
     }
     messages
 }
@@ -70,28 +118,27 @@ fn table(kind: u16) -> Message {
     Message { kind, flags: 0, attributes: Attributes::default().text(NAME, TABLE) }
 }
 
-fn chain(name: &str, hook: u32) -> Message {
+fn chain(name: &str, kind: &str, hook: u32, priority: i32) -> Message {
     const CHAIN_TABLE: u16 = 1;
     const NAME: u16 = 3;
     const HOOK: u16 = 4;
     const TYPE: u16 = 7;
     const HOOK_NUMBER: u16 = 1;
     const HOOK_PRIORITY: u16 = 2;
-    let hook = Attributes::default().number(HOOK_NUMBER, hook).number(HOOK_PRIORITY, NF_IP_PRI_NAT_DST.cast_unsigned());
+    let hook = Attributes::default().number(HOOK_NUMBER, hook).number(HOOK_PRIORITY, priority.cast_unsigned());
     let attributes =
-        Attributes::default().text(CHAIN_TABLE, TABLE).text(NAME, name).nested(HOOK, hook).text(TYPE, "nat");
+        Attributes::default().text(CHAIN_TABLE, TABLE).text(NAME, name).nested(HOOK, hook).text(TYPE, kind);
     Message { kind: NFT_MSG_NEWCHAIN, flags: NLM_F_CREATE, attributes }
 }
 
-fn rule(chain: &str, rule: &Rule) -> Message {
+fn rule(chain: &str, expressions: impl IntoIterator<Item = Expression>) -> Message {
     const RULE_TABLE: u16 = 1;
     const CHAIN: u16 = 2;
     const EXPRESSIONS: u16 = 4;
     const LIST_ELEMENT: u16 = 1;
     const EXPRESSION_NAME: u16 = 1;
     const EXPRESSION_DATA: u16 = 2;
-    let expressions = rule.conditions.iter().flat_map(condition).chain(action(rule.action));
-    let list = expressions.fold(Attributes::default(), |list, (name, data)| {
+    let list = expressions.into_iter().fold(Attributes::default(), |list, (name, data)| {
         list.nested(LIST_ELEMENT, Attributes::default().text(EXPRESSION_NAME, name).nested(EXPRESSION_DATA, data))
     });
     let attributes = Attributes::default().text(RULE_TABLE, TABLE).text(CHAIN, chain).nested(EXPRESSIONS, list);
@@ -119,27 +166,36 @@ fn condition(condition: &Condition) -> Vec<Expression> {
         }
         Condition::Protocol(Protocol::Tcp) => is(NFT_META_L4PROTO, &[6]),
         Condition::Protocol(Protocol::Udp) => is(NFT_META_L4PROTO, &[17]),
-        Condition::Ports(ports) => {
-            let port = payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2);
-            let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
-            if first == last {
-                vec![port, compare(NFT_CMP_EQ, &first)]
-            } else {
-                vec![port, compare(NFT_CMP_GTE, &first), compare(NFT_CMP_LTE, &last)]
-            }
-        }
+        Condition::Ports(ports) => port_in(DESTINATION_PORT, ports),
     }
 }
 
-fn action(action: Action) -> Vec<Expression> {
+/// Tests the port at `offset` of the transport header.
+fn port_in(offset: u32, ports: &RangeInclusive<u16>) -> Vec<Expression> {
+    let port = transport(offset, 2);
+    let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
+    if first == last {
+        vec![port, compare(NFT_CMP_EQ, &first)]
+    } else {
+        vec![port, compare(NFT_CMP_GTE, &first), compare(NFT_CMP_LTE, &last)]
+    }
+}
+
+fn transport(offset: u32, length: u32) -> Expression {
+    payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, length)
+}
+
+fn verdict(code: u32) -> Expression {
     const DATA_VERDICT: u16 = 2;
     const VERDICT_CODE: u16 = 1;
+    let verdict = Attributes::default().number(VERDICT_CODE, code);
+    immediate(NFT_REG_VERDICT, Attributes::default().nested(DATA_VERDICT, verdict))
+}
+
+fn action(action: Action) -> Vec<Expression> {
     const REDIRECT_PORT_REGISTER: u16 = 1;
     match action {
-        Action::Pass => {
-            let accept = Attributes::default().number(VERDICT_CODE, NF_ACCEPT);
-            vec![immediate(NFT_REG_VERDICT, Attributes::default().nested(DATA_VERDICT, accept))]
-        }
+        Action::Pass => vec![verdict(NF_ACCEPT)],
         Action::Redirect(None) => vec![("redir", Attributes::default())],
         Action::Redirect(Some(port)) => vec![
             immediate(NFT_REG_1, value(&port.to_be_bytes())),

@@ -191,7 +191,7 @@ fn to_ports(protocol: Protocol, ports: RangeInclusive<u16>) -> Vec<Condition> {
 }
 
 /// Merges consecutive ports.
-fn ranges(mut ports: Vec<u16>) -> Vec<RangeInclusive<u16>> {
+pub(crate) fn ranges(mut ports: Vec<u16>) -> Vec<RangeInclusive<u16>> {
     ports.sort_unstable();
     ports.chunk_by(|low, high| high - low <= 1).map(|run| run[0]..=run[run.len() - 1]).collect()
 }

@@ -215,11 +215,64 @@ fn container_behind_a_bridge_calls_out_and_joins_the_mesh_on_request() {
 }
 
 #[test]
+fn callers_wait_for_an_absent_sidecar_and_still_see_resets() {
+    const API: u16 = 8500;
+    const SHORT: Duration = Duration::from_millis(200);
+    let config = RedirectConfig { held_ports: vec![API], ..config() };
+    let with_iptables = || {
+        iptables::apply(&Rules::new(&config).unwrap()).unwrap();
+        iptables::hold(&Holds::new(&config)).unwrap();
+    };
+    let with_nftables = || assert_eq!(apply(&config).unwrap(), Backend::Nftables);
+
+    for set_rules in [&with_nftables as &(dyn Fn() + Sync), &with_iptables] {
+        let Some((pod, peer)) = network() else { return };
+        pod.run(ROOT, set_rules);
+
+        for [loopback, own, other, _] in ADDRESSES {
+            let dial = |caller: &Namespace, ip, port| {
+                caller.run(APPLICATION, || TcpStream::connect_timeout(&address(ip, port), SHORT)).unwrap_err().kind()
+            };
+            for (ip, port) in [(other, 80), (other, 53), (loopback, API)] {
+                assert_eq!(dial(&pod, ip, port), io::ErrorKind::TimedOut, "{ip} {port}");
+            }
+            for (caller, ip, port) in [(&pod, loopback, 80), (&peer, own, 20000), (&peer, own, 8080)] {
+                assert_eq!(dial(caller, ip, port), io::ErrorKind::ConnectionRefused, "{ip} {port}");
+            }
+
+            let query = |ip, port| {
+                let any = address(if own.contains(':') { "::" } else { "0.0.0.0" }, 0);
+                let socket = pod.run(APPLICATION, || UdpSocket::bind(any).unwrap());
+                socket.set_read_timeout(Some(SHORT)).unwrap();
+                socket.connect(address(ip, port)).unwrap();
+                socket.send(b"query").unwrap();
+                socket.recv(&mut [0; 8]).unwrap_err().kind()
+            };
+            assert_eq!(query(other, 53), io::ErrorKind::WouldBlock);
+            assert_eq!(query(loopback, 53), io::ErrorKind::ConnectionRefused);
+
+            // The sidecar returns during a connect, and exits again with that connection open.
+            let connected = thread::scope(|scope| {
+                let dial = || TcpStream::connect_timeout(&address(other, 80), TIMEOUT);
+                let pod = &pod;
+                let connecting = scope.spawn(move || pod.run(APPLICATION, dial));
+                thread::sleep(SHORT);
+                let _listener = pod.run(ROOT, || bind(TcpListener::bind, address(loopback, OUTBOUND_PORT)));
+                connecting.join().unwrap().unwrap()
+            });
+            connected.set_read_timeout(Some(TIMEOUT)).unwrap();
+            assert_eq!(connected.peek(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        }
+    }
+}
+
+#[test]
 fn largest_configuration_fits_one_batch() {
     let Some(pod) = Namespace::new() else { return };
     let exclude_outbound_cidrs = (0..493).map(|block| format!("2001:db8:{block:x}::/48")).collect();
     let name_servers = (1..=4).map(|host| format!("2001:db8::{host}").parse().unwrap()).collect();
-    let mut config = RedirectConfig { exclude_outbound_cidrs, name_servers, ..RedirectConfig::default() };
+    let held_ports = (1..1000).map(|port| port * 2).collect();
+    let mut config = RedirectConfig { exclude_outbound_cidrs, name_servers, held_ports, ..RedirectConfig::default() };
     assert_eq!(pod.run(ROOT, || apply(&config)).unwrap(), Backend::Nftables);
     config.exclude_uids.push(1);
     assert!(matches!(config.validate(), Err(Error::InvalidConfig(_))));
