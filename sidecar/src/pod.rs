@@ -11,6 +11,7 @@ mod port_health;
 mod probe;
 mod readiness;
 mod register;
+mod restart;
 pub(crate) mod settings;
 pub(crate) mod startup;
 mod telemetry;

@@ -485,6 +485,9 @@ impl Datacenter for Servers {
                     self.sign(&spiffe_id(request.service.as_str()), &request.csr).map(Report::Leaf)
                 }
                 Operation::Keepalive(_) => Ok(Report::Servers(Vec::new(), None)),
+                Operation::Authorize(needed) => {
+                    self.authenticate(token).map(|()| Report::Authorized(vec![None; needed.len()]))
+                }
                 _ => self.authenticate(token).map(|()| Report::Done),
             }
         })

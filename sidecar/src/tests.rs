@@ -9,4 +9,6 @@ mod ports;
 #[cfg(test)]
 mod proxy;
 #[cfg(test)]
+mod restart;
+#[cfg(test)]
 mod restore;

@@ -45,6 +45,7 @@ use lictor_runtime::Tasks;
 use lictor_types::ServiceName;
 use tokio::sync::watch;
 
+use crate::saved_state::SavedState;
 use crate::settings::SidecarSettings;
 use destinations::Destinations;
 use dns::DnsSockets;
@@ -55,6 +56,7 @@ use plain::PlainInbound;
 use policy::Policy;
 use ports::TablePorts;
 use table::Table;
+pub(crate) use usage::IDLE_LIMIT;
 use usage::Usage;
 
 /// The node meta key with the pod's Kubernetes node.
@@ -74,6 +76,8 @@ pub(crate) struct Transparent {
     origin: Origin,
     /// Each service with its main port.
     services: Vec<(ServiceName, u16)>,
+    /// Has the previous process' address table, and gets every later one. Set it before [`Transparent::watch`].
+    pub(crate) state: Option<Arc<SavedState>>,
 }
 
 impl Transparent {
@@ -115,6 +119,7 @@ impl Transparent {
                 redirects_dns: redirect.dns_port.is_some(),
             },
             services: settings.services.iter().map(|service| (service.name.clone(), service.port)).collect(),
+            state: None,
         }
     }
 
@@ -122,7 +127,12 @@ impl Transparent {
     pub(crate) fn watch(&self, watcher: &QueryWatcher, counters: Arc<Counters>, tasks: &Tasks) {
         let (table, usage) = (self.table.clone(), Arc::clone(&self.usage));
         let caller = self.services.first().map(|(name, _)| name.clone());
-        tasks.spawn(Follower { watcher: watcher.clone(), table, usage, counters, pod: self.pod, caller }.run());
+        let state = self.state.clone();
+        if let Some(saved) = state.as_ref().and_then(|state| state.table()) {
+            table.send_replace(Table::restored(saved));
+        }
+
+        tasks.spawn(Follower { watcher: watcher.clone(), table, usage, counters, pod: self.pod, caller, state }.run());
         tasks.spawn(Arc::clone(&self.destinations).run(watcher.clone()));
         for key in Policy::keys(self.services.iter().map(|(name, _)| name)) {
             tasks.spawn(policy::run(watcher.clone(), key, self.policy.clone()));

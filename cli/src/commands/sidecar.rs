@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 use lictor_agent::client::ClientDeps;
 use lictor_agent_core::agent::kept_node_id;
 use lictor_config::{Host, derived_node_id};
+use lictor_pod::restart::STATE_VERSION;
 use lictor_rpc::enrollment::Proof;
 use lictor_runtime::fs::RealFs;
 use lictor_runtime::{Resolver, SystemClock, SystemRng};
@@ -138,6 +139,16 @@ enum SidecarVerb {
     Drain(DrainFlags),
     /// Wait until this pod's sidecar has started (used as the postStart hook)
     Wait(wait::WaitFlags),
+    /// Check that this release can resume from a sidecar's saved state (used by kubectl lictor upgrade-sidecars)
+    CanResume(CanResumeFlags),
+}
+
+/// Flags of `lictor sidecar can-resume`.
+#[derive(Args)]
+struct CanResumeFlags {
+    /// Format version of the saved state.
+    #[arg(long, value_name = "NUMBER")]
+    state_version: u32,
 }
 
 /// Flags of `lictor sidecar drain`.
@@ -211,10 +222,20 @@ fn drain(flags: &DrainFlags) -> Result<Output, Failure> {
     Err(Failure::new(format!("failed to drain the sidecar at {address}: {last_line}")))
 }
 
+fn can_resume(CanResumeFlags { state_version }: &CanResumeFlags) -> Result<Output, Failure> {
+    if *state_version == STATE_VERSION {
+        return Ok(Output::line(format!("this release reads state of version {state_version}")));
+    }
+    Err(Failure::new(format!(
+        "this release reads state of version {STATE_VERSION}, not {state_version}: replace the pod"
+    )))
+}
+
 pub(super) fn run(flags: SidecarFlags) -> Result<Output, Failure> {
     match &flags.verb {
         Some(SidecarVerb::Drain(flags)) => return drain(flags),
         Some(SidecarVerb::Wait(flags)) => return wait::run(flags),
+        Some(SidecarVerb::CanResume(flags)) => return can_resume(flags),
         None => {}
     }
     let (process, source) = (flags.member.process, flags.source_address);

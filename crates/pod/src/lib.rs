@@ -6,6 +6,8 @@
 pub mod failures;
 pub mod gateway;
 pub mod listeners;
+#[doc(hidden)]
+pub mod restart;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -87,6 +89,14 @@ pub struct PodConfig {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "is_default")]
     pub postpones_syncs: bool,
+    /// Where the sidecar saves its state for a restart.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "is_default")]
+    pub state: Option<restart::StateConfig>,
+    /// The port of a further listener for `app_health`.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "is_default")]
+    pub liveness_port: Option<u16>,
 }
 
 /// The inputs of a pod's readiness.

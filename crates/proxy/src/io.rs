@@ -11,8 +11,11 @@ mod socket_budget;
 pub(crate) mod stream;
 pub(crate) mod unix;
 pub(crate) mod wake_filter;
+pub(crate) mod wind_down;
 pub(crate) mod workers;
 
 pub use connections::{ConnectionGuard, Connections};
 pub use memory::{follow_memory_limit, set_allocator_purge};
 pub use stream::Stream;
+#[doc(hidden)]
+pub use wind_down::WindDown;

@@ -8,6 +8,7 @@
 //! - Attempts are retried forever, with a capped exponential backoff.
 
 mod rejection;
+mod saved;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,6 +30,8 @@ use crate::datacenter::SharedDatacenter;
 use crate::forward::{Forwarder, in_background};
 use crate::login::{self, LoginConnection, LoginError};
 use rejection::Origin;
+#[doc(hidden)]
+pub use saved::{LoginStore, saving_to};
 
 /// Maximum size of a login credential. A ServiceAccount token is 1 to 2 KB.
 const CREDENTIAL_BYTES_MAX: u64 = 64 * 1024;
@@ -327,6 +330,9 @@ impl Session {
         let key_pem =
             key_pem.ok_or_else(|| LoginError::Request("the server granted a login that was not requested".into()))?;
         let chain = self.install(&grant.chain_pem, &key_pem).await?;
+        if let Some(store) = saved::store() {
+            store.save_login(&grant, &key_pem, cluster_id.as_deref());
+        }
 
         let granted = Granted { trust_domain: grant.trust_domain.parse()?, grant, chain };
         Ok(LoggedIn { granted, cluster_id, connection })
@@ -437,7 +443,12 @@ impl Session {
 
         match response {
             Ok(Report::Leaf(signed)) => {
-                self.install(&signed.chain_pem, &request.key_pem).await.map_err(|error| error.to_string())
+                let chain =
+                    self.install(&signed.chain_pem, &request.key_pem).await.map_err(|error| error.to_string())?;
+                if let Some(store) = saved::store() {
+                    store.save_certificate(&signed.chain_pem, &request.key_pem);
+                }
+                Ok(chain)
             }
             Ok(_) => Err("unexpected response to the certificate signing request".into()),
             Err(rejection) => Err(rejection.to_string()),

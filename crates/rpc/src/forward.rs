@@ -125,6 +125,8 @@ pub struct Forwarder {
     batch_relayed_via: Mutex<Option<Arc<str>>>,
     /// The subscriptions on the update stream, once it is enabled.
     subscriptions: OnceLock<Arc<Subscriptions>>,
+    /// See [`Forwarder::end_blocking_queries`].
+    ends_blocking_queries: watch::Sender<bool>,
 }
 
 impl Forwarder {
@@ -143,6 +145,7 @@ impl Forwarder {
             batcher: OnceLock::new(),
             batch_relayed_via: Mutex::default(),
             subscriptions: OnceLock::new(),
+            ends_blocking_queries: watch::Sender::new(false),
             calls: metrics.counter("client.rpc", &[]),
             failed: metrics.counter("client.rpc.failed", &[]),
             exceeded: metrics.counter("client.rpc.exceeded", &[]),
@@ -247,6 +250,19 @@ impl Forwarder {
         self.rejections.send_replace(rejection);
     }
 
+    /// Makes a sidecar's blocking queries return the current result, as if their wait time had passed. A lock's holder
+    /// takes an error of its query for the loss of the lock.
+    #[doc(hidden)]
+    pub fn end_blocking_queries(&self) {
+        self.ends_blocking_queries.send_replace(true);
+    }
+
+    /// Whether the last keepalive was acknowledged, or none has failed yet.
+    #[doc(hidden)]
+    pub fn may_be_reachable(&self) -> bool {
+        *self.is_reachable.borrow()
+    }
+
     /// Returns the known servers, the preferred one first.
     pub fn servers(&self) -> Vec<String> {
         self.servers.lock().all()
@@ -282,6 +298,22 @@ impl Forwarder {
     async fn is_reachable_within(&self, limit: Duration) -> bool {
         let mut is_reachable = self.is_reachable.subscribe();
         tokio::time::timeout(limit, is_reachable.wait_for(|is_reachable| *is_reachable)).await.is_ok()
+    }
+
+    async fn read_until_ended(
+        &self,
+        credential: &Credential,
+        query: Query,
+        options: QueryOptions,
+    ) -> Result<Read, ApiError> {
+        let mut has_ended = self.ends_blocking_queries.subscribe();
+        tokio::select! {
+            biased;
+            _ended = has_ended.wait_for(|has_ended| *has_ended) => {}
+            result = self.read_of(&self.own, credential, query.clone(), options) => return result,
+        }
+
+        self.read_of(&self.own, credential, query, QueryOptions { block: None, ..options }).await
     }
 
     async fn read_of(
@@ -352,6 +384,10 @@ impl Datacenter for Forwarder {
         query: Query,
         freshness: QueryOptions,
     ) -> Boxed<'a, Result<Read, ApiError>> {
+        // Only a sidecar has subscriptions. A client agent's many watches stay as small as they are.
+        if freshness.block.is_some() && self.subscriptions.get().is_some() {
+            return Box::pin(self.read_until_ended(credential, query, freshness));
+        }
         Box::pin(self.read_of(&self.own, credential, query, freshness))
     }
 

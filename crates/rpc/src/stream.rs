@@ -15,6 +15,7 @@
 
 mod endpoints;
 pub mod patch;
+mod saved;
 mod scope;
 pub(crate) mod subscriptions;
 mod topic;
@@ -22,6 +23,8 @@ mod watcher;
 pub mod wire;
 
 pub use patch::Records;
+#[doc(hidden)]
+pub use saved::{RestoredTopics, TopicStore};
 pub use scope::{ScopeChanges, ScopeFollower};
 pub use subscriptions::{Event, Subscription};
 pub use topic::Topic;

@@ -1,9 +1,9 @@
 //! The admin HTTP server: Kubernetes probes, the drain hook and metrics.
 //!
-//! Serves `GET /started` (startup probe), `GET /ready`, `GET` or `POST /drain` (the `preStop` hook, called by
+//! Serves `GET /started` (startup and liveness probe), `GET /ready`, `GET` or `POST /drain` (the `preStop` hook, called by
 //! `lictor sidecar drain`; responds once the drain completes) and `GET /metrics` (Prometheus text format). It handles
-//! one request per connection and reads no bodies. In a pod it also serves those of [`diagnosis`], [`tap`] and
-//! [`endpoints`], some on listeners of their own.
+//! one request per connection and reads no bodies. In a pod it also serves those of [`diagnosis`], [`tap`],
+//! [`restart`] and [`endpoints`], some on listeners of their own.
 //!
 //! Invariants
 //! - `/drain` accepts only loopback clients, so it cannot be triggered from outside the pod.
@@ -11,6 +11,7 @@
 mod cpu_wait;
 mod diagnosis;
 pub(crate) mod endpoints;
+mod restart;
 mod tap;
 
 use std::convert::Infallible;
@@ -46,6 +47,8 @@ const SCRAPE_EXCHANGE_LIMIT: Duration = Duration::from_secs(20);
 const MAX_HEAD: usize = 8 * 1024;
 /// Timeout for reading a request. Responses fit in the socket buffer, so writes never block.
 const EXCHANGE_LIMIT: Duration = Duration::from_secs(5);
+/// Timeout for the proxy's threads to run a task. It is longer than any probe's, and only frees the request's permit.
+const WORKERS_LIMIT: Duration = Duration::from_secs(30);
 
 /// Startup progress, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,6 +89,8 @@ pub(crate) enum Listener {
     Metrics,
     /// consul-k8s' lifecycle endpoints.
     Graceful,
+    /// The application's relayed liveness probes.
+    Liveness,
 }
 
 /// State of the admin handlers.
@@ -163,6 +168,7 @@ impl Health {
                 Listener::Health => self.serve_health(method, path, from).await,
                 Listener::Metrics => self.serve_scrape(path).await,
                 Listener::Graceful => self.serve_graceful(path).await,
+                Listener::Liveness => self.relay_probe(path).await.unwrap_or_else(|| Reply::of(StatusCode::NOT_FOUND)),
             };
             Ok::<_, Infallible>(reply.into_response())
         });
@@ -186,7 +192,8 @@ impl Health {
             return reply;
         }
         match (method, path) {
-            ("GET", "/started") => verdict(self.started()),
+            ("GET", "/started") => verdict(self.alive().await),
+            (_, lictor_pod::restart::PATH) => self.serve_restart(method, from),
             ("GET", "/ready") => verdict(self.ready()),
             ("GET" | "POST", "/drain") if !from.to_canonical().is_loopback() => Reply {
                 status: StatusCode::FORBIDDEN,
@@ -218,12 +225,20 @@ impl Health {
         if step == Step::Started { Ok(()) } else { Err(step.description().into()) }
     }
 
+    /// Depends on no server, so that only a hung sidecar fails its liveness probe.
+    async fn alive(&self) -> Result<(), String> {
+        self.started()?;
+        let responded = tokio::time::timeout(WORKERS_LIMIT, self.pod.workers.respond()).await;
+        responded.map_err(|_| "the proxy's threads do not respond".to_owned())
+    }
+
     fn ready(&self) -> Result<(), String> {
         self.started()?;
         // A Service without a ready pod uses the terminating ones whose probes pass, as during a long `preStop` hook.
         let config = &self.pod.config;
         let follows_application = self.gateway.is_none() && config.readiness.is_some() && !config.holds_application;
-        if self.drain.phase() >= if follows_application { Phase::Refusing } else { Phase::Leaving } {
+        let is_ready_while_leaving = follows_application && !self.pod.restart.is_under_way();
+        if self.drain.phase() >= if is_ready_while_leaving { Phase::Refusing } else { Phase::Leaving } {
             return Err("leaving".into());
         }
         if let Some(status) = &self.gateway {
@@ -280,6 +295,8 @@ mod tests {
                 application: here.into(),
                 listening: crate::pod::port_health::ListeningPorts::new(here.into()),
                 hold_limit: LIMIT,
+                restart: Arc::default(),
+                workers: lictor_proxy::Workers::default(),
             }),
             tasks: tasks.clone(),
         }
@@ -329,7 +346,7 @@ mod tests {
 
         let stranger = health.serve_health("POST", "/drain", "10.1.2.3".parse().unwrap()).await;
         assert_eq!((stranger.status, drain.phase()), (StatusCode::FORBIDDEN, Phase::Serving));
-        for path in [lictor_pod::failures::PATH, lictor_pod::listeners::PATH] {
+        for path in [lictor_pod::failures::PATH, lictor_pod::listeners::PATH, lictor_pod::restart::PATH] {
             assert_eq!(
                 health.serve_health("GET", path, "10.1.2.3".parse().unwrap()).await.status,
                 StatusCode::FORBIDDEN

@@ -1,7 +1,7 @@
 //! Requests and renews a service's leaf certificate.
 //!
 //! Invariants
-//! - The private key is generated locally and never leaves the process.
+//! - The private key is generated locally, and leaves the process only in the sealed state.
 //! - A new credential replaces the old one only if it is complete and has the expected SPIFFE ID.
 //! - Renewals are jittered over 35% to 65% of the lifetime, and over [`ROOT_SPREAD`] after a root rotation, to avoid a
 //!   thundering herd. A certificate whose root is gone, as after a restore, is replaced at once: no peer accepts it.
@@ -18,6 +18,8 @@ use lictor_runtime::transport::Boxed;
 use lictor_types::rpc::{Operation, Report, SignLeaf};
 use lictor_types::{Answer, ApiError, CaRoots, Consistency, LeafCertificate, Query, Read, ServiceName};
 use tokio::sync::watch;
+
+use crate::saved_state::{SavedLeaf, SavedState};
 
 /// Timeout of a signing request.
 const SIGN_LIMIT: Duration = Duration::from_secs(15);
@@ -103,7 +105,7 @@ pub fn renew_leaf(
                 .parse()
                 .and_then(|domain| SpiffeId::service(&domain, &datacenter, service.as_str()))
             {
-                Ok(id) => Leaf { service, id, watcher, clock, roots, publisher }.run().await,
+                Ok(id) => Leaf { service, id, watcher, clock, roots, publisher, state: None }.run().await,
                 Err(error) => tracing::error!(%service, %error, "the service cannot have a certificate"),
             }
         };
@@ -120,13 +122,14 @@ pub(crate) struct Leaf {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) roots: Roots,
     pub(crate) publisher: CredentialsPublisher,
+    pub(crate) state: Option<Arc<SavedState>>,
 }
 
 impl Leaf {
     /// Obtains the certificate and renews it until cancelled.
     pub(crate) async fn run(mut self) {
         let mut failures = 0;
-        let mut current: Option<Credential> = None;
+        let mut current = self.serve_saved().await;
         loop {
             let are_new = self.roots.has_changed().unwrap_or_default();
             let roots = self.current_roots().await;
@@ -158,6 +161,20 @@ impl Leaf {
                 self.until_renewal(active, &roots.active_root_id).await;
             }
         }
+    }
+
+    /// Publishes the previous process' certificate if that is still valid, and returns it when its renewal is due.
+    async fn serve_saved(&mut self) -> Option<Credential> {
+        let SavedLeaf { chain_pem, key_pem, root_id } = self.state.as_ref()?.leaf(&self.service)?;
+        let roots = self.current_roots().await;
+        let mut saved = Credential::from_pem(&chain_pem, &key_pem, &roots.pem(), self.clock.now()).ok()?;
+        self.publisher.publish(saved.clone());
+
+        // The previous process may have exited before it followed a rotation.
+        if roots.active_root_id == root_id {
+            self.until_renewal(&mut saved, &root_id).await;
+        }
+        Some(saved)
     }
 
     async fn current_roots(&mut self) -> Arc<CaRoots> {
@@ -236,6 +253,11 @@ impl Leaf {
             return Err(LeafError::NotTheLeaf(id));
         }
 
+        if let Some(state) = &self.state {
+            let key_pem = request.key_pem.to_string();
+            let saved = SavedLeaf { chain_pem: leaf.chain_pem, key_pem, root_id: roots.active_root_id.clone() };
+            state.save_leaf(&self.service, &saved);
+        }
         Ok(credential)
     }
 }
@@ -282,6 +304,7 @@ mod tests {
         let (publisher, credentials) = Credentials::closed();
         let (roots_publisher, roots) = watch::channel(None);
         let leaf = Leaf {
+            state: None,
             service: "web".parse().unwrap(),
             id: spiffe_id("web"),
             watcher: servers.watcher(),

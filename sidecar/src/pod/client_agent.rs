@@ -11,12 +11,13 @@ use lictor_config::{Config, ConfigErrors, Flags, Host};
 use lictor_pod::PodConfig;
 use lictor_rpc::forward::Forwarder;
 use lictor_rpc::login::LoginConnection;
-use lictor_runtime::fs::RealFs;
+use lictor_runtime::fs::{Fs, RealFs};
 use lictor_runtime::transport::SharedTransport;
 use lictor_runtime::{Rng, Tasks};
 use lictor_types::Credential;
 use lictor_types::address_table::GATEWAY_META;
 
+use crate::saved_state::{AgentFiles, SavedState};
 use crate::settings::SidecarSettings;
 
 /// Node meta key for the pod UID.
@@ -24,16 +25,24 @@ const POD_UID: &str = "pod-uid";
 
 /// Starts the agent with its RPC client, keepalives, checks and anti-entropy. Does not open its listeners.
 pub(crate) fn start(
-    config: Config,
-    pod: &PodConfig,
+    mut config: Config,
+    (pod, state): (&PodConfig, Option<&Arc<SavedState>>),
     node_id: String,
     transport: SharedTransport,
     connection: Option<LoginConnection>,
     deps: &ClientDeps,
     tasks: &Tasks,
 ) -> Result<(Arc<Agent>, Arc<Forwarder>), AgentError> {
+    let fs: Arc<dyn Fs> = match state {
+        Some(state) => {
+            config.data_dir = pod.state.as_ref().map(|state| state.directory.clone());
+            Arc::new(AgentFiles(Arc::clone(state)))
+        }
+        None => Arc::new(RealFs),
+    };
+
     let identity = AgentIdentity::new(&config, node_id);
-    let composed = compose(config, identity, Arc::new(RealFs), transport, Pools::none(), deps, tasks);
+    let composed = compose(config, identity, fs, transport, Pools::none(), deps, tasks);
     let (agent, forwarder) = composed.map_err(AgentError::Local)?;
 
     // Reusing the connection of the login saves a handshake.
@@ -75,7 +84,7 @@ pub(crate) fn configure(settings: &SidecarSettings, token: Credential) -> Result
         serf_lan_port: Some(-1),
         advertise: Some(settings.address.to_string()),
         server_addresses: settings.server_addresses.clone(),
-        // Validation requires a data directory, but a sidecar persists nothing beyond its pod. Cleared below.
+        // Validation requires a data directory, but a sidecar writes nothing to a disk. Cleared below.
         data_dir: Some("none".into()),
         ..Flags::default()
     };

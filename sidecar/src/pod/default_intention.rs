@@ -14,11 +14,32 @@ use lictor_types::service::Upstream;
 use lictor_types::{NodeService, ServiceName};
 use tokio::sync::watch;
 
+use crate::saved_state::SavedState;
+
 /// Plans whose default follows the servers.
 pub(crate) struct Plans {
     /// Its default is the login's, which holds until a keepalive reports one.
     pub(crate) watcher: PlanWatcher,
     pub(crate) reported: watch::Receiver<Option<bool>>,
+}
+
+/// Passes on the default that the servers have `reported`, once `state` has it. Runs until dropped.
+pub(crate) async fn save_first(
+    state: Arc<SavedState>,
+    mut reported: watch::Receiver<Option<bool>>,
+    saved: watch::Sender<Option<bool>>,
+) {
+    loop {
+        let current = *reported.borrow_and_update();
+        if let Some(allow) = current {
+            state.save_default_intention(allow);
+            saved.send_replace(current);
+        }
+
+        if reported.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 impl Plans {

@@ -28,8 +28,12 @@ pub(crate) fn is_ready_at_once(readiness: &Readiness) -> bool {
 
 /// Runs the probes and updates `checks` until cancelled.
 pub(crate) async fn run(readiness: Readiness, prober: Prober, checks: TtlChecks) {
-    let starting = |container: &ContainerProbes| Some(format!("container {} is starting", container.name));
-    let of_operator = readiness.needs_operator.then(|| "waiting for Kubernetes to report readiness".to_owned());
+    // After a restart of the sidecar alone, the containers are past their start.
+    let was_ready = checks.are_passing();
+    let starting =
+        |container: &ContainerProbes| (!was_ready).then(|| format!("container {} is starting", container.name));
+    let of_operator =
+        (readiness.needs_operator && !was_ready).then(|| "waiting for Kubernetes to report readiness".to_owned());
     let problems = watch::Sender::new(readiness.containers.iter().map(starting).chain([of_operator]).collect());
     let set = |position: usize, problem: Option<String>| {
         problems
@@ -37,7 +41,7 @@ pub(crate) async fn run(readiness: Readiness, prober: Prober, checks: TtlChecks)
     };
     let (set, prober) = (&set, &prober);
     let probing = readiness.containers.iter().enumerate().map(|(position, container)| async move {
-        follow(prober, container, |problem| set(position, problem)).await;
+        follow(prober, container, was_ready, |problem| set(position, problem)).await;
     });
     let probing: Vec<_> = probing.collect();
     let waiting = async {
@@ -52,10 +56,11 @@ pub(crate) async fn run(readiness: Readiness, prober: Prober, checks: TtlChecks)
 }
 
 /// Reports why the container is not ready, or `None` while it is.
-async fn follow(prober: &Prober, container: &ContainerProbes, report: impl Fn(Option<String>)) {
+async fn follow(prober: &Prober, container: &ContainerProbes, was_ready: bool, report: impl Fn(Option<String>)) {
     let began = Instant::now();
-    let delay_of = |probe: &Probe| began + Duration::from_secs(probe.initial_delay_seconds.into());
-    if let Some(probe) = &container.startup {
+    let delay_of =
+        |probe: &Probe| if was_ready { began } else { began + Duration::from_secs(probe.initial_delay_seconds.into()) };
+    if let Some(probe) = container.startup.as_ref().filter(|_| !was_ready) {
         sleep_until(delay_of(probe)).await;
         while let Err(error) = prober.run(probe).await {
             report(Some(format!("startup probe of container {} failed: {error}", container.name)));
@@ -64,7 +69,7 @@ async fn follow(prober: &Prober, container: &ContainerProbes, report: impl Fn(Op
     }
     let Some(probe) = &container.readiness else { return report(None) };
     sleep_until(delay_of(probe)).await;
-    let mut streak = Streak::default();
+    let mut streak = Streak { is_ready: was_ready, contrary: 0 };
     loop {
         let result = prober.run(probe).await;
         let interval = streak.observe(probe, result.is_ok());

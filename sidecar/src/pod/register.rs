@@ -73,6 +73,18 @@ impl Registrations {
         }
     }
 
+    /// Replaces the definitions that the previous process has left, which may be those of another release. Their checks
+    /// retain their status. It does not wait for the servers.
+    pub(crate) async fn register_again(&self, local: &Arc<Local>) {
+        let definitions = self.definitions().into_iter();
+        let registered =
+            definitions.map(|definition| local.register_service(definition, false, Credential::anonymous()));
+
+        for error in join_all(registered).await.into_iter().filter_map(Result::err) {
+            tracing::warn!(node = %self.node, %error, "failed to update a service's registration");
+        }
+    }
+
     /// Registers the proxy of a service that has gained its first port.
     pub(crate) async fn register_late_proxy(&self, local: &Arc<Local>, watcher: &QueryWatcher) {
         self.has_gained_port.send_replace(true);
@@ -375,8 +387,15 @@ mod tests {
                 resolver: Resolver::from_system(),
             };
             let config = client_agent::configure(&settings, Credential::new("token")).unwrap();
-            let started =
-                client_agent::start(config, &Default::default(), "id".into(), Arc::new(Nowhere), None, &deps, &tasks);
+            let started = client_agent::start(
+                config,
+                (&Default::default(), None),
+                "id".into(),
+                Arc::new(Nowhere),
+                None,
+                &deps,
+                &tasks,
+            );
             let (agent, _forwarder) = started.unwrap();
             let registrations = Registrations {
                 node: settings.node,

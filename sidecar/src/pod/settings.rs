@@ -98,6 +98,7 @@ impl PodSettings {
         let own = [settings.health_address, settings.http_address, settings.dns_address].into_iter().flatten();
         let listeners = upstreams.chain(own).map(|address| address.port());
         let optional = pod.metrics.iter().map(|it| it.port).chain(pod.graceful.iter().map(|it| it.port));
+        let optional = optional.chain(pod.liveness_port);
         let redirected =
             self.redirect.iter().flat_map(|it| [Some(it.outbound_port), Some(it.plain_inbound_port), it.dns_port]);
         services.chain(listeners).chain(optional).chain(redirected.flatten()).collect()

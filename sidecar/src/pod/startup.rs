@@ -12,10 +12,12 @@
 //! requests also makes them. An inbound port is never advertised before it is open.
 //!
 //! This file validates the settings and binds the ports. `boot` continues with the login, and `shutdown` has the stop.
+//! A restarted sidecar takes the same steps with its saved state in place of the servers, and `restarting` has its stop.
 
 mod boot;
 mod checks;
 pub(crate) mod gateway;
+mod restarting;
 mod shutdown;
 pub(crate) mod simulated;
 
@@ -48,7 +50,9 @@ use super::client_agent;
 use super::port_health::ListeningPorts;
 use super::probe::Prober;
 use super::register::Registrations;
+use super::restart::Restart;
 use super::settings::PodSettings;
+use crate::saved_state::SavedState;
 use crate::settings::SidecarSettings;
 use crate::transparent::Transparent;
 use gateway::{GatewayStatus, ServeGateway};
@@ -132,6 +136,9 @@ struct Shared {
     inbound_tasks: Tasks,
     outbound_tasks: Tasks,
     agent_tasks: Tasks,
+    /// The listeners of the HTTP API and DNS.
+    api_tasks: Tasks,
+    restart: Arc<Restart>,
     /// Set just before the upstream listeners open.
     upstreams: OnceLock<Vec<Arc<Upstream>>>,
     /// Set after login, when there is something to deregister and leave.
@@ -337,12 +344,15 @@ fn listen_admin(settings: &SidecarSettings, pod: &PodSettings) -> Result<Vec<Adm
     let metrics = pod.config.metrics.as_ref().zip(settings.health_address);
     let metrics = metrics.map(|(metrics, health)| SocketAddr::new(health.ip(), metrics.port));
     let graceful = pod.config.graceful.as_ref().map(|graceful| SocketAddr::from((Ipv4Addr::LOCALHOST, graceful.port)));
+    let liveness = pod.config.liveness_port.zip(settings.health_address);
+    let liveness = liveness.map(|(port, health)| SocketAddr::new(health.ip(), port));
 
     let mut opened = Vec::new();
     for (kind, what, address) in [
         (Listener::Health, "health", settings.health_address),
         (Listener::Metrics, "metrics", metrics),
         (Listener::Graceful, "the graceful endpoints", graceful),
+        (Listener::Liveness, "liveness probes", liveness),
     ] {
         let Some(address) = address else { continue };
         let port = bind(what, address)?;
@@ -352,6 +362,21 @@ fn listen_admin(settings: &SidecarSettings, pod: &PodSettings) -> Result<Vec<Adm
     }
 
     Ok(opened)
+}
+
+/// `None` for a sidecar that saves no state.
+fn open_state(pod: &PodSettings, deps: &ClientDeps) -> Option<Arc<SavedState>> {
+    let config = pod.config.state.as_ref()?;
+    match SavedState::open(config.clone(), &*deps.rng) {
+        Ok(state) => Some(state),
+        Err(error) => {
+            tracing::warn!(directory = %config.directory.display(), %error,
+                "failed to open the sidecar's state; a restart will need the servers");
+            // This process updates nothing, so the next must not find what the previous one has saved.
+            let _may_be_absent = std::fs::remove_dir_all(&config.directory);
+            None
+        }
+    }
 }
 
 fn health_address(admin: &[AdminListener]) -> Option<SocketAddr> {
@@ -384,6 +409,7 @@ impl Shared {
 
         let shared = Arc::new(Shared {
             node_id: client_agent::node_id(&settings, &*deps.rng),
+            restart: Arc::new(Restart::new(open_state(&pod, &deps))),
             settings,
             pod,
             application,
@@ -399,6 +425,7 @@ impl Shared {
             inbound_tasks: Tasks::new(),
             outbound_tasks: Tasks::new(),
             agent_tasks: Tasks::new(),
+            api_tasks: Tasks::new(),
             upstreams: OnceLock::new(),
             member: OnceLock::new(),
             simulation,
@@ -408,6 +435,9 @@ impl Shared {
 
         // The drain may be requested at any time, also before the login.
         shared.background_tasks.spawn(Arc::clone(&shared).leave());
+        if let Some(state) = &shared.restart.state {
+            shared.background_tasks.spawn(Arc::clone(state).follow_key_files());
+        }
 
         let transport: SharedTransport = Arc::new(transport);
         let inputs = BootInputs { ports, publishers, credentials: credentials.clone(), transport, material, gateway };
@@ -430,6 +460,8 @@ impl Shared {
                 application: self.application.clone(),
                 listening: Arc::clone(&self.listening),
                 hold_limit: self.settings.drain_limit / 2,
+                restart: Arc::clone(&self.restart),
+                workers: self.pod.workers.clone(),
             }),
             tasks: tasks.clone(),
         }

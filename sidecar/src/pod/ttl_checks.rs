@@ -23,6 +23,12 @@ pub(crate) struct TtlChecks {
 }
 
 impl TtlChecks {
+    /// Whether those that are registered pass, and there is one.
+    pub(crate) fn are_passing(&self) -> bool {
+        let mut statuses = self.ids.iter().filter_map(|id| Some(self.local.check(id)?.status)).peekable();
+        statuses.peek().is_some() && statuses.all(|status| status == CheckStatus::Passing)
+    }
+
     /// Follows `state` until cancelled. `evaluate` returns the output of a passing or a critical check.
     pub(crate) async fn report<T>(
         mut self,

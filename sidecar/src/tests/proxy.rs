@@ -112,7 +112,10 @@ async fn datadog_2023_calls_are_carried_for_24_hours_without_servers() {
         for (service, publisher) in [("web", web.credentials), ("api", publisher)] {
             let watcher = QueryWatcher { rng: Arc::new(Latest), ..servers.watcher() };
             let (id, service) = (spiffe_id(service), service.parse().unwrap());
-            tasks.spawn(Leaf { service, id, watcher, clock: servers.clock(), roots: roots.clone(), publisher }.run());
+            tasks.spawn(
+                Leaf { service, id, watcher, clock: servers.clock(), roots: roots.clone(), publisher, state: None }
+                    .run(),
+            );
         }
         tasks.spawn(follow_instances(&servers, &api.upstream));
         while api.call(b"ready?").await.is_err() {}

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use super::table::{self, Table};
 use super::usage::{IDLE_LIMIT, Usage};
+use crate::saved_state::SavedState;
 
 /// What the follower works with.
 pub(super) struct Follower {
@@ -35,6 +36,8 @@ pub(super) struct Follower {
     pub(super) pod: IpAddr,
     /// The identity of the application's calls.
     pub(super) caller: Option<ServiceName>,
+    /// Gets the complete table. The addresses that are read on demand are saved as topics.
+    pub(super) state: Option<Arc<SavedState>>,
 }
 
 #[derive(Default)]
@@ -82,6 +85,9 @@ impl Follower {
                     state.complete = None;
                     if !self.table.borrow().is_on_demand() {
                         tracing::info!("reading the address table on demand");
+                        if let Some(saved) = &self.state {
+                            saved.forget_table();
+                        }
                         // A complete table has replaced what these subscriptions had delivered.
                         std::mem::take(&mut state.addresses).values().for_each(AbortHandle::abort);
                     }
@@ -99,7 +105,8 @@ impl Follower {
     }
 
     fn read_completely(&self, state: &mut State) {
-        let reading = || table::run(self.watcher.clone(), self.table.clone(), Arc::clone(&self.counters));
+        let reading =
+            || table::run(self.watcher.clone(), self.table.clone(), Arc::clone(&self.counters), self.state.clone());
         state.complete.get_or_insert_with(|| Box::pin(reading()));
     }
 

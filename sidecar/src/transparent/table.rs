@@ -22,6 +22,8 @@ use lictor_types::{Answer, ApiError, Block, Index, Query, QueryOptions, ServiceN
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::saved_state::{SavedState, SavedTable};
+
 /// The delay after each response. It bounds the servers' load from thousands of sidecars, and adds to a change's lag.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(300);
 /// Wait time of a blocking query. The servers remember deletions for three times as long.
@@ -34,6 +36,8 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(30);
 pub(super) struct Table {
     /// Rows stay encoded, at about a third of the memory. An application dials few of them.
     rows: BTreeMap<IpAddr, Box<[u8]>>,
+    /// The encoded header of a complete table, for the saved state.
+    header: Vec<u8>,
     service_ranges: Vec<Cidr>,
     pod_ranges: Vec<Cidr>,
     /// Present while the table is read on demand.
@@ -57,6 +61,20 @@ struct Response {
 }
 
 impl Table {
+    pub(super) fn restored(saved: SavedTable) -> Self {
+        let rows = saved.rows.into_iter().map(|(address, row)| (address, row.as_slice().into())).collect();
+        let mut table = Self { rows, ..Self::default() };
+        table.set_header(&saved.header);
+        table
+    }
+
+    fn save(&self, state: Option<&SavedState>) {
+        if let Some(state) = state {
+            let rows = self.rows.iter().map(|(address, row)| (*address, row.to_vec().into())).collect();
+            state.save_table(&SavedTable { header: self.header.clone().into(), rows });
+        }
+    }
+
     /// Whether this is a published table. Each has at least one Service range.
     pub(super) fn is_loaded(&self) -> bool {
         !self.service_ranges.is_empty()
@@ -155,13 +173,19 @@ impl Table {
         self.partial.as_ref()?.responses.get(&address)
     }
 
-    pub(super) fn apply(&mut self, page: Page) {
-        match page.header.map(|header| encoding::decode::<Header>(&header)) {
-            Some(Ok(header)) => {
+    fn set_header(&mut self, encoded: &[u8]) {
+        match encoding::decode::<Header>(encoded) {
+            Ok(header) => {
                 (self.service_ranges, self.pod_ranges) = (parse(&header.service_ranges), parse(&header.pod_ranges));
+                self.header = encoded.into();
             }
-            Some(Err(error)) => tracing::error!(%error, "ignoring invalid header of the address table"),
-            None => {}
+            Err(error) => tracing::error!(%error, "ignoring invalid header of the address table"),
+        }
+    }
+
+    pub(super) fn apply(&mut self, page: Page) {
+        if let Some(header) = &page.header {
+            self.set_header(header);
         }
         for (address, row) in page.rows {
             match row {
@@ -177,7 +201,12 @@ fn parse(ranges: &[String]) -> Vec<Cidr> {
 }
 
 /// Follows the servers' complete table until cancelled.
-pub(super) async fn run(watcher: QueryWatcher, table: watch::Sender<Table>, counters: Arc<Counters>) {
+pub(super) async fn run(
+    watcher: QueryWatcher,
+    table: watch::Sender<Table>,
+    counters: Arc<Counters>,
+    state: Option<Arc<SavedState>>,
+) {
     let (mut cursor, mut seen, mut failures) = (None, None, 0);
     let mut replacement: Option<Table> = None;
     loop {
@@ -204,13 +233,18 @@ pub(super) async fn run(watcher: QueryWatcher, table: watch::Sender<Table>, coun
             }
             match &mut replacement {
                 Some(replacement) => replacement.apply(page),
-                None => table.send_modify(|table| table.apply(page)),
+                // Saved under the lock, so that no connection follows a row that a restart would undo.
+                None => table.send_modify(|table| {
+                    table.apply(page);
+                    table.save(state.as_deref());
+                }),
             }
             if has_more {
                 continue;
             }
             if let Some(complete) = replacement.take_if(|it| it.is_loaded()) {
                 tracing::info!(addresses = complete.rows.len(), "loaded the address table");
+                complete.save(state.as_deref());
                 table.send_replace(complete);
             }
             counters.addresses.store(table.borrow().rows.len() as u64, Ordering::Relaxed);

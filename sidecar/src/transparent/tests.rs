@@ -389,7 +389,7 @@ async fn table_is_replaced_only_by_a_complete_one() {
         tokio::time::sleep(Duration::from_secs(60)).await;
         [POD, EXTERNAL, CLUSTER_IP].map(|address| table.borrow().row(ip(address)).is_some())
     };
-    tasks.spawn(table::run(servers.watcher(), table.clone(), Arc::default()));
+    tasks.spawn(table::run(servers.watcher(), table.clone(), Arc::default(), None));
     offer(None, 1, true, false, POD);
     assert_eq!(rows().await, [true, false, false]);
     servers.set_response(Query::AddressTable(Some(cursor(1))), Answer::AddressTable(None));

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::Table;
 
 /// How long an address stays in use after its last connection. The upstream behind it is watched for as long.
-pub(super) const IDLE_LIMIT: Duration = Duration::from_secs(15 * 60);
+pub(crate) const IDLE_LIMIT: Duration = Duration::from_secs(15 * 60);
 /// Maximum addresses in use.
 const ADDRESSES_MAX: usize = 1024;
 

@@ -25,6 +25,7 @@ use super::mesh_ports::MeshPorts;
 use super::opening::Opening;
 use super::terminating::External;
 use crate::io::connections::Connections;
+use crate::io::wind_down::Stage;
 use crate::settings::ProxyDeps;
 use crate::telemetry::metrics::{Counters, DirectionMetrics, Metrics};
 use crate::telemetry::span::spawn_connection;
@@ -160,6 +161,7 @@ impl Inbound {
 
     async fn accept(self, listener: TcpListener) {
         let mut refusing = std::pin::pin!(self.drain.reached(Phase::Refusing));
+        let mut restarting = std::pin::pin!(self.counters.wind_down.reached(Stage::NotAdmitting));
         let shared = Arc::new(self.listener());
         let unauthenticated = Connections::limited_to(MAX_UNAUTHENTICATED);
         let mut failures = AcceptFailures::new(format!("a connection for {}", self.service));
@@ -170,6 +172,7 @@ impl Inbound {
             let (permit, accepted) = tokio::select! {
                 biased;
                 () = &mut refusing => return,
+                () = &mut restarting => return,
                 accepted = accepting => accepted,
             };
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use lictor_runtime::Tasks;
-use socket2::{SockRef, TcpKeepalive};
+use socket2::{SockFilter, SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::io::workers::Workers;
@@ -45,6 +45,26 @@ pub fn prepare(stream: &TcpStream) -> io::Result<()> {
 pub(crate) fn limit_unacknowledged(stream: &TcpStream, limit: Option<Duration>) {
     // Best-effort, as keepalive is.
     let _ = SockRef::from(stream).set_tcp_user_timeout(limit);
+}
+
+/// Drops each SYN, which its sender repeats later. The connections in the backlog can still be accepted.
+pub(crate) fn ignore_new_connections(listener: &TcpListener) {
+    // Classic BPF, on the TCP header.
+    const LOAD_BYTE: u16 = 0x30;
+    const JUMP_IF_SET: u16 = 0x45;
+    const RETURN: u16 = 0x06;
+    const FLAGS_OFFSET: u32 = 13;
+    const SYN: u32 = 0x02;
+    let program = [
+        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_OFFSET),
+        SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
+        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+    ];
+
+    if let Err(error) = SockRef::from(listener).attach_filter(&program) {
+        tracing::warn!(%error, "failed to hold new connections; the exit resets those that arrive until then");
+    }
 }
 
 /// Makes dropping the stream send RST, so the peer sees an error and not EOF.

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::pending;
+use futures_util::future::OptionFuture;
 use hyper::header::HeaderValue;
 use lictor_peering::mesh::target_peer;
 use lictor_route_table::Reach;
@@ -27,6 +27,7 @@ use crate::http::server::{HEAD_MAX, Handler, Server};
 use crate::io::copy::Turn;
 use crate::io::stream::Stream;
 use crate::io::wake_filter::when_woken;
+use crate::io::wind_down::Stage;
 use crate::telemetry::{EdgeMetrics, count};
 
 /// One connection of the application.
@@ -274,13 +275,16 @@ impl Dialer {
     ) {
         count(&self.counters.carried);
         let _connection = edge.open_http();
+        let _awaited_by_restart = self.counters.wind_down.http.enter();
 
         let counters = Arc::clone(&self.counters);
         let server = Server { handler, client, counters, tasks: self.tasks.clone(), head_max: HEAD_MAX };
-        let closing: Boxed<'static, ()> = match closing {
-            Some(closing) => Box::pin(when_woken(closing)),
-            None => Box::pin(pending()),
-        };
+        let closing = Box::pin(when_woken(Box::pin(async {
+            tokio::select! {
+                Some(()) = OptionFuture::from(closing) => {}
+                () = self.counters.wind_down.reached(Stage::ClosingHttp) => {}
+            }
+        })));
 
         let stopping = pin!(self.tasks.stopping());
         tokio::select! {

@@ -30,7 +30,10 @@ impl Outbound {
 
     /// Accepts connections from the application until cancelled.
     pub fn serve(self, listener: TcpListener) -> Boxed<'static, ()> {
-        Box::pin(async move { self.accept(|| listener.accept()).await })
+        Box::pin(async move {
+            let counters = Arc::clone(&self.dialer.counters);
+            counters.wind_down.admit(&listener, self.accept(|| listener.accept())).await;
+        })
     }
 
     /// As [`Outbound::serve`], on a Unix socket. Its callers have no address, and count as loopback.
@@ -64,6 +67,14 @@ impl Dialer {
     pub async fn serve_redirected<F: Future<Output = ()> + Send + 'static>(
         &self,
         listener: TcpListener,
+        proxy: impl Fn(TcpStream, SocketAddr, SocketAddr) -> F,
+    ) {
+        self.counters.wind_down.admit(&listener, self.accept_redirected(&listener, proxy)).await;
+    }
+
+    async fn accept_redirected<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        listener: &TcpListener,
         proxy: impl Fn(TcpStream, SocketAddr, SocketAddr) -> F,
     ) {
         let mut failures = AcceptFailures::new("a redirected connection");

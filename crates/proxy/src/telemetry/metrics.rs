@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use crate::io::connections::Connections;
 use crate::io::copy::Traffic;
+use crate::io::wind_down::WindDown;
 use crate::telemetry::otlp::Tracer;
 use crate::telemetry::tap::Tap;
 use crate::telemetry::{RecentFailures, access_log};
@@ -69,6 +70,9 @@ pub struct Counters {
     pub addresses: AtomicU64,
     /// The latest failed calls.
     pub failures: RecentFailures,
+    /// Ends this direction's connections before a restart.
+    #[doc(hidden)]
+    pub wind_down: WindDown,
     /// The metrics by peer.
     pub(crate) edges: Edges,
     /// Shared by both directions.

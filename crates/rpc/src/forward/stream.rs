@@ -26,7 +26,7 @@ use crate::datacenter::unexpected_answer;
 use crate::limits::blocking_limit::is_server_full;
 use crate::stream::subscriptions::Subscriptions;
 use crate::stream::wire::{Request, Response, SUBSCRIBE_MAX, TOPIC_BYTES_MAX, Update};
-use crate::stream::{Event, Subscription, Topic};
+use crate::stream::{Event, RestoredTopics, Subscription, Topic, TopicStore};
 
 /// How long blocking queries serve before the stream is tried again. The server may have been upgraded, have stopped
 /// relaying, or have room.
@@ -39,7 +39,22 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 impl Forwarder {
     /// Serves the watches with this token by one stream from now on. Only the first call has an effect.
     pub fn stream_for(self: &Arc<Self>, token: &Arc<ArcSwap<Credential>>) {
-        let subscriptions = Subscriptions::new(Arc::clone(token));
+        self.serve_by_stream(Subscriptions::new(Arc::clone(token)));
+    }
+
+    /// Like [`Self::stream_for`]. The watches begin with the values in `store`, which also gets all later ones.
+    #[doc(hidden)]
+    pub fn stream_with_store(
+        self: &Arc<Self>,
+        token: &Arc<ArcSwap<Credential>>,
+        store: Arc<dyn TopicStore>,
+    ) -> RestoredTopics {
+        let (subscriptions, restored) = Subscriptions::restore(Arc::clone(token), store);
+        self.serve_by_stream(subscriptions);
+        restored
+    }
+
+    fn serve_by_stream(self: &Arc<Self>, subscriptions: Arc<Subscriptions>) {
         if self.subscriptions.set(Arc::clone(&subscriptions)).is_ok() {
             self.tasks.spawn(StreamTask::new(Arc::clone(self), subscriptions).run());
         }

@@ -30,7 +30,7 @@ impl Patch {
         Self::of(&(is_snapshot, records.map(|(key, value)| (key.into(), value.map(Into::into))).collect()))
     }
 
-    fn snapshot(records: &Records) -> Self {
+    pub(super) fn snapshot(records: &Records) -> Self {
         Self::new(true, records.iter().map(|(key, value)| (&key[..], Some(&value[..]))))
     }
 

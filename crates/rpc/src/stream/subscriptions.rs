@@ -1,15 +1,16 @@
-//! A client's subscriptions and their latest values. Does no I/O.
+//! A client's subscriptions and their latest values. Its only I/O is that of a [`TopicStore`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use lictor_types::encoding::DecodeError;
+use lictor_types::encoding::{self, DecodeError};
 use lictor_types::{ApiError, Credential, Index, Read};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::patch::Patch;
+use super::saved::{RestoredTopics, SavedTopic, TopicStore};
 use super::scope::SharedRows;
 use super::topic::compact;
 use super::wire::Subscribe;
@@ -73,6 +74,7 @@ pub(crate) struct Subscriptions {
     /// Notified when a topic is added or removed.
     pub(crate) changed: Notify,
     table: Mutex<Table>,
+    store: Option<Arc<dyn TopicStore>>,
 }
 
 #[derive(Default)]
@@ -91,21 +93,58 @@ struct Entry {
     handles: usize,
     events: watch::Sender<Option<Event>>,
     records: Arc<Records>,
-    /// Replaces `records` for a scope.
+    /// Replaces `records` for a scope, unless the store needs them.
     scope: Option<SharedRows>,
     /// The servers' version of `records`; `None` if they did not come from a stream.
     version: Option<u64>,
+    /// Whether the value is that of the previous process, and no server has responded since.
+    is_restored: bool,
 }
 
 impl Subscriptions {
     pub(crate) fn new(token: Arc<ArcSwap<Credential>>) -> Arc<Self> {
-        Arc::new(Self { token, changed: Notify::new(), table: Mutex::default() })
+        Arc::new(Self { token, changed: Notify::new(), table: Mutex::default(), store: None })
+    }
+
+    /// Begins with the values in `store`, and saves every later one there.
+    pub(crate) fn restore(token: Arc<ArcSwap<Credential>>, store: Arc<dyn TopicStore>) -> (Arc<Self>, RestoredTopics) {
+        let stored = store.load();
+        let subscriptions =
+            Arc::new(Self { token, changed: Notify::new(), table: Mutex::default(), store: Some(store) });
+
+        let mut held = Vec::new();
+        for bytes in stored {
+            // The subscribers of an unreadable value wait for a server.
+            let Ok(saved) = encoding::decode::<SavedTopic>(&bytes) else { continue };
+            let Ok(records) = saved.records() else { continue };
+
+            let subscription = subscriptions.add(saved.topic.as_slice().into(), None);
+            if let Some((_, id)) = &subscription.owner {
+                subscriptions.update(*id, saved.index, |entry| {
+                    entry.set(Arc::new(records), None);
+                    entry.is_restored = true;
+                });
+            }
+            held.push(subscription);
+        }
+
+        (Arc::clone(&subscriptions), RestoredTopics { subscriptions, _held: held })
+    }
+
+    pub(super) fn has_restored_value(&self) -> bool {
+        self.table.lock().entries.values().any(|entry| entry.is_restored)
     }
 
     pub(crate) fn subscribe(self: &Arc<Self>, topic: &Topic) -> Subscription {
-        let scope = matches!(topic, Topic::Routes(_)).then(SharedRows::default);
-        let topic: Arc<[u8]> = compact(topic).into();
+        self.add(compact(topic).into(), matches!(topic, Topic::Routes(_)).then(SharedRows::default))
+    }
+
+    fn add(self: &Arc<Self>, topic: Arc<[u8]>, scope: Option<SharedRows>) -> Subscription {
         let Table { ids, entries, last_id, .. } = &mut *self.table.lock();
+        // Only a restored scope is in `ids`. Its followers have entries of their own, which begin with its rows.
+        let restored = scope.as_ref().and(ids.get(&topic)).and_then(|id| entries.get(id));
+        let restored = restored.map(|entry| Arc::clone(&entry.records));
+
         let mut new_id = || {
             self.changed.notify_one();
             *last_id = last_id.wrapping_add(1);
@@ -119,7 +158,14 @@ impl Subscriptions {
             records: Arc::default(),
             scope: scope.clone(),
             version: None,
+            is_restored: false,
         });
+        if let (Some(rows), Some(records)) = (&scope, restored)
+            && rows.lock().patch(&[Patch::snapshot(&records)]).is_ok()
+        {
+            entry.set(records, None);
+        }
+
         entry.handles += 1;
         let mut events = entry.events.subscribe();
         events.mark_changed();
@@ -130,10 +176,21 @@ impl Subscriptions {
         let Table { ids, entries, .. } = &mut *self.table.lock();
         let Some(entry) = entries.get_mut(&id) else { return };
         entry.handles -= 1;
-        if entry.handles == 0 {
-            ids.remove(&entry.topic);
-            entries.remove(&id);
-            self.changed.notify_one();
+        if entry.handles > 0 {
+            return;
+        }
+
+        let topic = Arc::clone(&entry.topic);
+        if entry.scope.is_none() {
+            ids.remove(&topic);
+        }
+        entries.remove(&id);
+        self.changed.notify_one();
+
+        if let Some(store) = &self.store
+            && entries.values().all(|other| other.topic != topic)
+        {
+            store.forget(&topic);
         }
     }
 
@@ -159,15 +216,20 @@ impl Subscriptions {
     pub(crate) fn patch(&self, id: u32, index: Index, version: u64, patches: &[Patch]) -> Result<(), DecodeError> {
         self.update(id, index, |entry| {
             entry.version = None;
-            if let Some(rows) = &entry.scope {
-                rows.lock().patch(patches)?;
-                entry.version = Some(version);
-                entry.events.send_replace(Some(Event::Value(Arc::clone(&entry.records))));
-                return Ok(());
-            }
             let mut records = Arc::clone(&entry.records);
-            patches.iter().try_for_each(|patch| patch.apply(Arc::make_mut(&mut records)))?;
-            entry.set(records, Some(version));
+            if entry.scope.is_none() || self.store.is_some() {
+                patches.iter().try_for_each(|patch| patch.apply(Arc::make_mut(&mut records)))?;
+                self.save(entry, index, &records);
+            }
+
+            let Some(rows) = &entry.scope else {
+                entry.set(records, Some(version));
+                return Ok(());
+            };
+            rows.lock().patch(patches)?;
+            entry.version = Some(version);
+            entry.records = Arc::clone(&records);
+            entry.events.send_replace(Some(Event::Value(records)));
             Ok(())
         })
         .unwrap_or(Ok(()))
@@ -176,7 +238,20 @@ impl Subscriptions {
     /// Applies the result of the topic's blocking query.
     pub(crate) fn replace(&self, id: u32, topic: &Topic, read: Read) {
         let records = Arc::new(topic.records(read.index, read.answer, read.filtered_by_acls));
-        self.update(id, read.index, |entry| entry.set(records, None));
+        self.update(id, read.index, |entry| {
+            self.save(entry, read.index, &records);
+            entry.set(records, None);
+        });
+    }
+
+    /// Saves the next value of `entry`. It comes before the event, so that a restart undoes nothing that has applied.
+    fn save(&self, entry: &Entry, index: Index, records: &Arc<Records>) {
+        let Some(store) = &self.store else { return };
+
+        let is_saved = matches!(&*entry.events.borrow(), Some(Event::Value(current)) if current == records);
+        if !is_saved {
+            store.save(&entry.topic, &SavedTopic::encode(&entry.topic, index, records));
+        }
     }
 
     /// Reports that the subscription gets no values for now.
@@ -187,7 +262,10 @@ impl Subscriptions {
     fn update<T>(&self, id: u32, index: Index, change: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         let mut table = self.table.lock();
         table.newest = table.newest.max(index);
-        table.entries.get_mut(&id).map(change)
+
+        let entry = table.entries.get_mut(&id)?;
+        entry.is_restored = false;
+        Some(change(entry))
     }
 }
 
@@ -206,5 +284,64 @@ impl Entry {
             *current = Some(event);
             is_new
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use lictor_types::Query;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Store(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
+
+    impl TopicStore for Store {
+        fn save(&self, topic: &[u8], saved: &[u8]) {
+            self.0.lock().insert(topic.into(), saved.into());
+        }
+
+        fn forget(&self, topic: &[u8]) {
+            self.0.lock().remove(topic);
+        }
+
+        fn load(&self) -> Vec<Vec<u8>> {
+            self.0.lock().values().cloned().collect()
+        }
+    }
+
+    fn start(store: &Arc<Store>) -> (Arc<Subscriptions>, RestoredTopics) {
+        Subscriptions::restore(Arc::new(ArcSwap::from_pointee(Credential::anonymous())), Arc::clone(store) as _)
+    }
+
+    fn row(is_snapshot: bool, name: &str) -> Patch {
+        Patch::new(is_snapshot, [(name.as_bytes(), Some(&b"value"[..]))].into_iter())
+    }
+
+    #[test]
+    fn next_process_begins_with_the_last_values_and_their_index() {
+        let routes = Topic::Routes(lictor_types::route_table::Scope::service("shop", "web"));
+        for topic in [Topic::Query(Query::CaRoots), routes] {
+            let store = Arc::new(Store::default());
+            let (first, _) = start(&store);
+            let _subscription = first.subscribe(&topic);
+            first.patch(1, Index(5), 1, &[row(true, "a")]).unwrap();
+            first.patch(1, Index(9), 2, &[row(false, "b")]).unwrap();
+
+            let (second, restored) = start(&store);
+            let mut subscription = second.subscribe(&topic);
+            let Some(Event::Value(records)) = subscription.next().now_or_never() else { panic!("{topic}: no value") };
+            assert_eq!(Vec::from_iter(records.keys()), [b"a", b"b"]);
+            assert_eq!((second.newest(), restored.are_current()), (Some(Index(9)), false));
+
+            second.patch(1, Index(10), 3, &[row(true, "c")]).unwrap();
+            assert!(restored.are_current());
+
+            drop(restored);
+            assert_eq!(store.load().len(), 1, "it still has a subscriber");
+            drop(subscription);
+            assert!(store.load().is_empty());
+        }
     }
 }

@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use lictor_pod::{HOLD_PATH, HttpGet, PodConfig};
+use lictor_proxy::Workers;
 use lictor_proxy::inbound::{ApplicationAddresses, Phase, Reach};
 use tokio::time::timeout;
 
 use super::{Health, Reply, Step};
 use crate::pod::port_health::ListeningPorts;
 use crate::pod::probe::{self, ProbeError, Prober};
+use crate::pod::restart::Restart;
 
 /// How long the hook waits for the drain to begin. It never does if only the container is restarted. If the
 /// sidecar's own hook is slow, the operator takes the pod out of service before then.
@@ -36,17 +38,26 @@ pub(crate) struct PodEndpoints {
     pub(crate) listening: Arc<ListeningPorts>,
     /// The longest delay of the application's SIGTERM. The rest of the grace period is the application's.
     pub(crate) hold_limit: Duration,
+    pub(crate) restart: Arc<Restart>,
+    pub(crate) workers: Workers,
 }
 
 impl Health {
     /// Serves a GET on the health port, if `path` is the hook's or a relayed probe's.
     pub(super) async fn serve_kubelet(&self, path: &str) -> Option<Reply> {
         if path == HOLD_PATH {
+            self.pod.restart.cancel();
             // At the limit, the application is signalled with connections still open.
             let _ = timeout(self.pod.hold_limit, self.hold()).await;
             self.pod.listening.expect_exit(self.pod.hold_limit.saturating_mul(2));
             return Some(Reply::of(StatusCode::OK));
         }
+
+        self.relay_probe(path).await
+    }
+
+    /// Runs the application's probe or hook that has this `path`, if there is one.
+    pub(super) async fn relay_probe(&self, path: &str) -> Option<Reply> {
         let result = self.pod.prober.run(self.pod.config.app_health.get(path)?).await;
         if let Err(error) = &result {
             tracing::info!(path, %error, "application probe failed");

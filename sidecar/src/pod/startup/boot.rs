@@ -8,34 +8,38 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use lictor_agent::listeners;
 use lictor_agent_core::proxy::plans::{PlanWatcher, registration};
-use lictor_identity::{Credentials, CredentialsPublisher, RpcMaterial, SpiffeError, SpiffeId, TrustDomain};
+use lictor_identity::{Credentials, CredentialsPublisher, KeyedChain, RpcMaterial, SpiffeError, SpiffeId, TrustDomain};
 use lictor_proxy::guards;
 use lictor_proxy::inbound::{Acceptor, Inbound, Phase, PortHealth};
 use lictor_proxy::io::socket::BoundPort;
 use lictor_proxy::outbound::{Dialer, Outbound, Upstream};
 use lictor_proxy::{PlanSource, ProxyDeps};
 use lictor_rpc::blocking_query::QueryWatcher;
-use lictor_rpc::enrollment::{Granted, Session};
+use lictor_rpc::enrollment::{Granted, LoginStore, Session, saving_to};
 use lictor_rpc::login::LoginConnection;
+use lictor_rpc::stream::RestoredTopics;
 use lictor_runtime::transport::SharedTransport;
 use lictor_types::{Credential, ServiceName};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::simulated::Handlers;
 use super::{BootInputs, BoundPorts, Member, Shared};
 use crate::pod::admin::Step;
 use crate::pod::certificate::{Leaf, watch_roots};
 use crate::pod::client_agent::{self, AgentError};
-use crate::pod::default_intention::Plans;
+use crate::pod::default_intention::{self, Plans};
 use crate::pod::port_health::ListeningPorts;
 use crate::pod::register::{PodService, Registrations};
 use crate::pod::telemetry;
 use crate::settings::ServiceSpec;
-use crate::transparent::{Redirected, Transparent};
+use crate::transparent::{IDLE_LIMIT, Redirected, Transparent};
 
 /// How long startup waits for the upstreams' first endpoint lists. A pod may start before its upstreams.
 const FIRST_INSTANCES: Duration = Duration::from_secs(5);
+/// How long a restarted sidecar waits for what has changed while it was down, before it accepts callers without that.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(2);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A fatal boot error.
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +64,8 @@ struct LoggedIn<'a> {
     trust_domain: TrustDomain,
     /// Whether the servers allow a call that no intention matches.
     default_allow: bool,
+    /// Only with a saved state.
+    restored: Option<RestoredTopics>,
 }
 
 impl Shared {
@@ -76,6 +82,9 @@ impl Shared {
             return;
         }
 
+        if let Some(state) = &self.restart.state {
+            state.mark_started();
+        }
         self.step.send_replace(Step::Started);
         tracing::info!(node = %self.settings.node, "started");
     }
@@ -84,7 +93,7 @@ impl Shared {
         let BootInputs { ports, publishers, credentials, transport, material, gateway } = inputs;
         let BoundPorts { inbound, upstreams, mut transparent } = ports;
 
-        let LoggedIn { member, trust_domain, default_allow } = self.log_in(transport, material).await?;
+        let LoggedIn { member, trust_domain, default_allow, restored } = self.log_in(transport, material).await?;
 
         self.step.send_replace(Step::AwaitingCertificates);
         self.renew_certificates(member, publishers, &trust_domain)?;
@@ -101,7 +110,8 @@ impl Shared {
         // All watches start before the first wait, so that they load concurrently.
         let listening = member.registrations.lists_sockets.then(|| Arc::clone(&self.listening));
         let inbounds = self.watch_intentions(&plans, &credentials, transparent.as_ref(), listening.as_ref());
-        if let Some(transparent) = &transparent {
+        if let Some(transparent) = &mut transparent {
+            transparent.state.clone_from(&self.restart.state);
             transparent.watch(&member.watcher, Arc::clone(&self.metrics.outbound.counters), &self.background_tasks);
         }
         self.open_upstreams(&plans, upstreams, &credentials, &trust_domain).await?;
@@ -117,10 +127,13 @@ impl Shared {
         };
 
         self.step.send_replace(Step::AwaitingIntentions);
+        if let Some(restored) = restored {
+            self.catch_up(member, restored).await;
+        }
         self.open_inbound(&inbounds, inbound).await?;
 
         self.step.send_replace(Step::Registering);
-        member.registrations.register(&member.agent.local, &member.watcher).await;
+        self.register(member).await;
 
         // Not earlier: callers remember an address that accepts, and that the catalog lacks, as outside the mesh.
         if let Some(transparent) = transparent {
@@ -135,14 +148,66 @@ impl Shared {
         Ok(())
     }
 
-    /// Logs in, retrying until a server accepts. Then starts the agent, its HTTP and DNS listeners, and the renewal of
-    /// the login.
+    /// Waits briefly for a deny that was written while no sidecar ran. Then follows the previous process' topics for
+    /// as long as that would have without a call.
+    async fn catch_up(&self, member: &Member, restored: RestoredTopics) {
+        let deadline = Instant::now() + CATCH_UP_LIMIT;
+        while !restored.are_current() && member.forwarder.may_be_reachable() && Instant::now() < deadline {
+            sleep(CATCH_UP_INTERVAL).await;
+        }
+
+        if self.restart.has_resumed() {
+            self.background_tasks.spawn(async move {
+                sleep(IDLE_LIMIT).await;
+                drop(restored);
+            });
+        }
+    }
+
+    async fn register(self: &Arc<Self>, member: &Member) {
+        if !self.restart.has_resumed() {
+            return member.registrations.register(&member.agent.local, &member.watcher).await;
+        }
+
+        // The catalog has had the services since the previous process' start.
+        let shared = Arc::clone(self);
+        self.background_tasks.spawn(async move {
+            if let Some(member) = shared.member.get() {
+                member.registrations.register_again(&member.agent.local).await;
+            }
+        });
+    }
+
+    /// The previous process' login and its cluster's ID. The servers verify it as they would have for that process.
+    fn saved_login(&self, material: &RpcMaterial) -> Option<(Granted, Option<String>)> {
+        let saved = self.restart.state.as_ref()?.login()?;
+        let chain = KeyedChain::from_pem(&saved.grant.chain_pem, &saved.key_pem).ok()?;
+        let trust_domain = saved.grant.trust_domain.parse().ok()?;
+
+        material.set_own(chain.clone());
+        tracing::info!(node = %self.settings.node, "resuming from the saved state");
+        Some((Granted { grant: saved.grant, trust_domain, chain }, saved.cluster_id))
+    }
+
+    /// Logs in, retrying until a server accepts, or resumes the saved login. Then starts the agent, its HTTP and DNS
+    /// listeners, and the renewal of the login.
     async fn log_in(&self, transport: SharedTransport, material: Arc<RpcMaterial>) -> Result<LoggedIn<'_>, BootError> {
+        let store = self.restart.state.clone().map(|state| state as Arc<dyn LoginStore>);
         let session = self.session(Arc::clone(&transport), material);
-        let (granted, cluster_id, connection) = session.login_and_connect().await;
+        let (granted, cluster_id, connection) = match self.saved_login(&session.material) {
+            Some((granted, cluster_id)) => (granted, cluster_id, None),
+            None => saving_to(store.clone(), session.login_and_connect()).await,
+        };
 
         let member = self.join(&granted, transport, connection)?;
-        listeners::open(&member.agent, None, &self.agent_tasks).await.map_err(AgentError::Listeners)?;
+        let restored = match self.restart.state.clone() {
+            Some(state) => Some(member.forwarder.stream_with_store(&member.watcher.token, state)),
+            None => {
+                member.forwarder.stream_for(&member.watcher.token);
+                None
+            }
+        };
+        listeners::open(&member.agent, None, &self.api_tasks).await.map_err(AgentError::Listeners)?;
 
         // A later login yields a new token, which the agent and all watches must use from then on.
         let current_token = {
@@ -158,12 +223,14 @@ impl Shared {
             }
         };
         let forwarder = Arc::clone(&member.forwarder);
-        self.background_tasks.spawn(session.run((granted.chain, cluster_id), forwarder, current_token, replace_token));
+        let renewing = session.run((granted.chain, cluster_id), forwarder, current_token, replace_token);
+        self.background_tasks.spawn(saving_to(store, renewing));
 
         Ok(LoggedIn {
             member,
             trust_domain: granted.trust_domain,
             default_allow: granted.grant.default_intention_allow,
+            restored,
         })
     }
 
@@ -198,7 +265,7 @@ impl Shared {
         let config = client_agent::configure(&self.settings, token.clone()).map_err(AgentError::Config)?;
         let (agent, forwarder) = client_agent::start(
             config,
-            &self.pod.config,
+            (&self.pod.config, self.restart.state.as_ref()),
             self.node_id.clone(),
             transport,
             connection,
@@ -211,7 +278,6 @@ impl Shared {
             token: Arc::new(ArcSwap::from_pointee(token)),
             rng: Arc::clone(&self.deps.rng),
         };
-        forwarder.stream_for(&watcher.token);
 
         let pod_service =
             |spec: &ServiceSpec| PodService { spec: spec.clone(), inbound_port: spec.inbound_address.port() };
@@ -253,6 +319,7 @@ impl Shared {
                 clock: Arc::clone(&self.deps.clock),
                 roots: roots.clone(),
                 publisher,
+                state: self.restart.state.clone(),
             };
             self.background_tasks.spawn(leaf.run());
         }
@@ -262,10 +329,17 @@ impl Shared {
 
     /// Where the proxy gets its inbound and upstream plans. Also makes the agent follow the default intention.
     fn plan_source(&self, member: &Member, default_allow: bool) -> Arc<dyn PlanSource> {
+        let mut reported = member.forwarder.default_intention_allow();
+        if let Some(state) = self.restart.state.clone() {
+            let (publisher, saved) = watch::channel(None);
+            let unsaved = std::mem::replace(&mut reported, saved);
+            self.background_tasks.spawn(default_intention::save_first(state, unsaved, publisher));
+        }
+
         let datacenter = self.settings.datacenter.clone();
         let plans = Arc::new(Plans {
             watcher: PlanWatcher { queries: member.watcher.clone(), datacenter, default_allow },
-            reported: member.forwarder.default_intention_allow(),
+            reported,
         });
 
         self.background_tasks.spawn(Arc::clone(&plans).configure(Arc::clone(&member.agent)));

@@ -7,7 +7,8 @@ use std::time::Duration;
 use lictor_proxy::inbound::Phase;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Shared, Sidecar};
+use super::{Member, Shared, Sidecar};
+use crate::pod::admin::Step;
 use crate::pod::drain;
 use crate::pod::handover::{self, HANDOVER_LIMIT};
 
@@ -39,6 +40,16 @@ impl Sidecar {
             tracing::warn!("shutdown deadline reached while draining; closing open connections");
         }
 
+        let is_restart = shared.restart.is_under_way();
+        if is_restart {
+            shared.finish_outbound_for_restart().await;
+        }
+        match &shared.restart.state {
+            Some(state) if is_restart => state.prepare_exit(),
+            Some(state) => state.mark_left(),
+            None => {}
+        }
+
         let mut is_clean = shared.inbound_tasks.stop(STOP_LIMIT).await;
         is_clean &= shared.outbound_tasks.stop(STOP_LIMIT).await;
         is_clean &= shared.background_tasks.stop(STOP_LIMIT).await;
@@ -47,15 +58,13 @@ impl Sidecar {
             // Stop anti-entropy first, or it would register the node again.
             member.agent.local.stop(STOP_LIMIT).await;
 
-            let token = member.watcher.token();
-            let limit = shared.leave_limit(deadline);
-            match member.forwarder.leave_as(&token, member.agent.identity.member(), Some(limit)).await {
-                Ok(()) => tracing::info!("left the datacenter"),
-                Err(error) => tracing::warn!(%error, "graceful leave failed"),
+            if !is_restart {
+                shared.leave_datacenter(member, deadline).await;
             }
         }
 
-        is_clean &= shared.agent_tasks.stop(STOP_LIMIT).await;
+        let (api, agent) = tokio::join!(shared.api_tasks.stop(STOP_LIMIT), shared.agent_tasks.stop(STOP_LIMIT));
+        is_clean &= api && agent;
         is_clean &= health_tasks.stop(STOP_LIMIT).await;
         if !is_clean {
             tracing::warn!("timed out waiting for tasks to stop");
@@ -64,6 +73,16 @@ impl Sidecar {
 }
 
 impl Shared {
+    async fn leave_datacenter(&self, member: &Member, stop_deadline: Instant) {
+        let token = member.watcher.token();
+        let limit = self.leave_limit(stop_deadline);
+
+        match member.forwarder.leave_as(&token, member.agent.identity.member(), Some(limit)).await {
+            Ok(()) => tracing::info!("left the datacenter"),
+            Err(error) => tracing::warn!(%error, "graceful leave failed"),
+        }
+    }
+
     /// The leave gets what the drain has left of its limit, which ends before the kubelet kills the sidecar.
     fn leave_limit(&self, stop_deadline: Instant) -> Duration {
         let draining_for = self.drain_began.get().map_or(Duration::ZERO, Instant::elapsed);
@@ -76,6 +95,11 @@ impl Shared {
     pub(super) async fn leave(self: Arc<Self>) {
         self.drain.reached(Phase::Leaving).await;
         let began = *self.drain_began.get_or_init(Instant::now);
+        let has_started = *self.step.borrow() == Step::Started;
+        if self.restart.decide(has_started) {
+            return self.drain_for_restart().await;
+        }
+
         let limit = self.settings.drain_limit;
         let is_held = self.pod.config.holds_application;
         let member = self.member.get();

@@ -41,7 +41,9 @@ impl Following {
         self.servers.topics.set(Topic::AddressHeader, header(true));
         let (watcher, table, usage) = (self.servers.watcher(), self.table.clone(), Arc::clone(&self.usage));
         let caller = "api".parse().ok();
-        tasks.spawn(Follower { watcher, table, usage, counters: Arc::default(), pod: ip(OWN), caller }.run());
+        tasks.spawn(
+            Follower { watcher, table, usage, counters: Arc::default(), pod: ip(OWN), caller, state: None }.run(),
+        );
         self
     }
 

@@ -69,6 +69,7 @@ impl Server {
             let response = ready!(reply.poll_head(&mut responding, cx));
             // The response's head must announce it if the connection closes after it.
             reply.is_persistent &= Pin::new(&mut *closing).poll(cx).is_pending() && !closing.is_terminated();
+            reply.is_persistent &= !self.counters.wind_down.announces_close();
             Poll::Ready(response)
         });
         let response = response.await?;
