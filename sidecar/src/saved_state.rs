@@ -74,6 +74,12 @@ impl SavedState {
 
         let previous_key = read_key(&config);
         let is_readable = previous_key.is_some();
+        if !is_readable && config.directory.join(STARTED).exists() {
+            tracing::warn!(
+                "cannot open the saved state, because both tokens or its format have changed; starting without it"
+            );
+        }
+
         let key = previous_key.map_or_else(|| SealKey::generate(rng), Ok).map_err(io::Error::other)?;
         let mut state = Self { config, key, has_resumed: false, files: Mutex::default() };
         state.has_resumed = state.read(STARTED).is_some() && state.login().is_some();

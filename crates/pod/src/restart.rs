@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 /// The path on the health port, for loopback callers. GET returns a [`RestartStatus`]. PUT declares the next drain to
-/// be that of a restart and not of the pod's end, and DELETE revokes that.
+/// be that of a restart and not of the pod's end, and DELETE revokes that. POST makes a sidecar exit that has not
+/// started yet.
 pub const PATH: &str = "/restart";
 /// The format version of the saved state.
 pub const STATE_VERSION: u32 = 1;

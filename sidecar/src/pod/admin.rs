@@ -47,8 +47,8 @@ const SCRAPE_EXCHANGE_LIMIT: Duration = Duration::from_secs(20);
 const MAX_HEAD: usize = 8 * 1024;
 /// Timeout for reading a request. Responses fit in the socket buffer, so writes never block.
 const EXCHANGE_LIMIT: Duration = Duration::from_secs(5);
-/// Timeout for the proxy's threads to run a task. It is longer than any probe's, and only frees the request's permit.
-const WORKERS_LIMIT: Duration = Duration::from_secs(30);
+/// Timeout for the proxy's threads to run a task, just below that of the liveness probe.
+const WORKERS_LIMIT: Duration = Duration::from_millis(4500);
 
 /// Startup progress, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -229,6 +229,7 @@ impl Health {
     async fn alive(&self) -> Result<(), String> {
         self.started()?;
         let responded = tokio::time::timeout(WORKERS_LIMIT, self.pod.workers.respond()).await;
+        self.pod.restart.set_hung(responded.is_err());
         responded.map_err(|_| "the proxy's threads do not respond".to_owned())
     }
 

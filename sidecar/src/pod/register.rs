@@ -73,10 +73,15 @@ impl Registrations {
         }
     }
 
-    /// Replaces the definitions that the previous process has left, which may be those of another release. Their checks
-    /// retain their status. It does not wait for the servers.
+    /// Replaces the proxies that the previous process has registered, because they state what its release enforces.
+    /// Their checks retain their status. The services stay as they are, which the application may have changed.
     pub(crate) async fn register_again(&self, local: &Arc<Local>) {
-        let definitions = self.definitions().into_iter();
+        let is_missing =
+            |definition: &ServiceDefinition| definition.id_text().parse().is_ok_and(|id| local.service(&id).is_none());
+        let definitions = self
+            .definitions()
+            .into_iter()
+            .filter(|definition| definition.kind == KIND_CONNECT_PROXY || is_missing(definition));
         let registered =
             definitions.map(|definition| local.register_service(definition, false, Credential::anonymous()));
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use lictor_pod::restart::{RestartStatus, STATE_VERSION};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::saved_state::SavedState;
@@ -21,6 +22,9 @@ pub(crate) struct Restart {
     pub(crate) state: Option<Arc<SavedState>>,
     announced_until: Mutex<Option<Instant>>,
     is_under_way: AtomicBool,
+    is_hung: AtomicBool,
+    /// Notified when a start is to be given up.
+    pub(crate) given_up: Notify,
 }
 
 impl Restart {
@@ -64,11 +68,18 @@ impl Restart {
         self.is_under_way.store(false, Ordering::Relaxed);
     }
 
+    /// Notes whether the proxy's threads have left the last liveness probe without a response. The kubelet then
+    /// restarts the sidecar alone.
+    pub(crate) fn set_hung(&self, is_hung: bool) {
+        self.is_hung.store(is_hung, Ordering::Relaxed);
+    }
+
     /// Decides for the drain that begins now.
     pub(crate) fn decide(&self, has_started: bool) -> bool {
         let is_announced = self.announced_until.lock().is_some_and(|until| Instant::now() < until);
+        let is_hung = self.state.is_some() && self.is_hung.load(Ordering::Relaxed);
         // A process that has not come up must not end the login from which the previous image can resume.
-        let is_restart = is_announced || (self.has_resumed() && !has_started);
+        let is_restart = is_announced || is_hung || (self.has_resumed() && !has_started);
 
         self.is_under_way.store(is_restart, Ordering::Relaxed);
         is_restart

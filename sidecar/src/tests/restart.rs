@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::lifecycle::{FakeServer, any_port, application, call, parts, probe, settings, start};
 use crate::testing::{LIMIT, Servers, intention};
-use crate::{PodSettings, Sidecar, SidecarSettings, UpstreamSpec};
+use crate::{PodSettings, Sidecar, SidecarSettings, UpstreamSpec, Workers};
 
 /// The pod `web`, which `api` calls, and which calls `api`.
 struct Pod {
@@ -26,6 +26,8 @@ struct Pod {
     settings: SidecarSettings,
     root: TempDir,
     state: PathBuf,
+    workers: Workers,
+    is_client_only: bool,
     /// Each process has a runtime of its own, whose end is a crash.
     process: Option<(Sidecar, Runtime)>,
     api: Sidecar,
@@ -58,7 +60,17 @@ impl Pod {
         let root = tempfile::tempdir().unwrap();
         std::fs::write(root.path().join("token"), "secret").unwrap();
         let state = root.path().join("state");
-        let mut pod = Self { servers, settings: web, root, state, process: None, api: start(api).await, tasks };
+        let mut pod = Self {
+            servers,
+            settings: web,
+            root,
+            state,
+            workers: Workers::default(),
+            is_client_only: false,
+            process: None,
+            api: start(api).await,
+            tasks,
+        };
         pod.start_sidecar().await;
         pod.until_calls("both directions work", [true, true]).await;
         pod
@@ -66,9 +78,14 @@ impl Pod {
 
     async fn spawn_sidecar(&mut self) {
         let state = json!({"directory": self.state, "keyFiles": [self.root.path().join("token")]});
-        let config = serde_json::from_value(json!({"state": state, "readiness": {}})).unwrap();
-        let starting =
-            Sidecar::start_in_pod(self.settings.clone(), PodSettings { config, ..Default::default() }, parts());
+        let config =
+            serde_json::from_value(json!({"state": state, "readiness": {}, "isClientOnly": self.is_client_only}))
+                .unwrap();
+        let starting = Sidecar::start_in_pod(
+            self.settings.clone(),
+            PodSettings { config, workers: self.workers.clone(), ..Default::default() },
+            parts(),
+        );
 
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         self.process = Some((runtime.spawn(starting).await.unwrap().unwrap(), runtime));
@@ -229,6 +246,63 @@ async fn announced_restart_retains_every_registration_and_ends_blocking_queries(
     assert!(pod.agent("PUT /v1/agent/check/pass/heartbeat", "").await.starts_with("HTTP/1.1 200 "));
     assert_eq!((pod.servers.registered(), pod.servers.passing_checks()), registered);
     assert_eq!((pod.leaves(), pod.servers.logins()), (0, 2));
+    pod.stop().await;
+}
+
+#[tokio::test]
+async fn registrations_of_the_application_outlast_a_crash_and_a_new_login() {
+    let mut pod = Pod::start().await;
+    for service in [json!({"Name": "web", "Tags": ["primary"]}), json!({"Name": "extra"})] {
+        assert!(pod.agent("PUT /v1/agent/service/register", &service.to_string()).await.starts_with("HTTP/1.1 200 "));
+    }
+
+    pod.crash().await;
+    pod.servers.restore(false);
+    pod.start_sidecar().await;
+
+    eventually("the new token syncs it", LIMIT, || holds(pod.servers.registered().contains(&"extra".into()))).await;
+    assert!(pod.agent("GET /v1/agent/service/web", "").await.contains("primary"));
+    pod.stop().await;
+}
+
+#[tokio::test]
+async fn kill_of_a_hung_proxy_is_a_restart() {
+    let mut pod = Pod::start().await;
+    // A runtime that no thread drives.
+    let hung = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    pod.crash().await;
+    pod.workers = Workers::on(hung.handle().clone());
+    pod.settings.upstreams.clear();
+    pod.is_client_only = true;
+    pod.start_sidecar().await;
+
+    let health = pod.sidecar().addresses().health.unwrap();
+    assert!(probe(health, "/started").await.contains("do not respond"));
+    probe(health, "/drain").await;
+    pod.stop_sidecar().await;
+
+    assert!(pod.leaves() == 0 && pod.servers.registered().contains(&"web".into()));
+    hung.shutdown_background();
+    pod.stop().await;
+}
+
+#[tokio::test]
+async fn start_that_is_given_up_retains_the_state() {
+    let mut pod = Pod::start().await;
+    pod.crash().await;
+    pod.servers.set_away(true);
+    // The state has no certificate for it.
+    let services = pod.settings.services.clone();
+    pod.settings.services[0].name = "other".parse().unwrap();
+    pod.spawn_sidecar().await;
+
+    request(pod.sidecar().addresses().health.unwrap(), "POST /restart", "").await;
+    assert!(timeout(LIMIT, pod.sidecar().broken()).await.unwrap().contains("given up"));
+    pod.stop_sidecar().await;
+
+    pod.settings.services = services;
+    pod.start_sidecar().await;
+    pod.until_calls("the previous settings serve without servers", [true, true]).await;
     pod.stop().await;
 }
 

@@ -57,8 +57,9 @@ impl Local {
         name: &str,
         service_id: &str,
         reason: Option<&str>,
-        token: Credential,
+        mut token: Credential,
     ) -> Result<(), ApiError> {
+        self.detach_from_login(&mut token);
         let id: CheckId = id.parse().map_err(|error| ApiError::bad_request(format!("{error}")))?;
         let definition = reason.map(|reason| CheckDefinition {
             id: id.as_str().into(),

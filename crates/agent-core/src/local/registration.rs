@@ -36,6 +36,7 @@ impl Local {
         if definition.token.is_anonymous() {
             definition.token = credential;
         }
+        self.detach_from_login(&mut definition.token);
         let sidecar = definition.sidecar();
         definition.connect.sidecar_service = None;
         let mut concerns = concerns_of(definition.id_text(), &definition.all_checks());
@@ -126,6 +127,7 @@ impl Local {
         if definition.token.is_anonymous() {
             definition.token = credential;
         }
+        self.detach_from_login(&mut definition.token);
         let concerns = concerns_of(&definition.service_id, std::slice::from_ref(&definition));
         let plan = move |local: &Arc<Self>| {
             local.must_have_service(&definition.service_id)?;
@@ -157,6 +159,15 @@ impl Local {
         self.change([Concern::Check(id.to_string())], plan).await?;
         self.settle().await;
         Ok(())
+    }
+
+    /// A sidecar's default token is that of its login, which the next login deletes. Without a token of its own, a
+    /// definition is synced with the current one.
+    pub(super) fn detach_from_login(&self, token: &mut Credential) {
+        let is_sidecar = self.combines_writes.load(Ordering::Acquire);
+        if is_sidecar && *token == self.tokens.default() {
+            *token = Credential::anonymous();
+        }
     }
 
     pub(super) fn must_have_service(&self, id: &str) -> Result<(), ApiError> {

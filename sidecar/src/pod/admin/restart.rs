@@ -20,6 +20,10 @@ impl Health {
                 restart.revoke();
                 restart.status()
             }
+            "POST" => {
+                restart.given_up.notify_one();
+                restart.status()
+            }
             _ => return Reply::of(StatusCode::METHOD_NOT_ALLOWED),
         };
         Reply { status: StatusCode::OK, body: serde_json::json!(status).to_string() }

@@ -50,6 +50,8 @@ enum BootError {
     Identity(#[from] SpiffeError),
     #[error("failed to listen for {what}: {source}")]
     Listen { what: String, source: io::Error },
+    #[error("the start was given up, so that the previous image can return")]
+    GivenUp,
 }
 
 impl BootError {
@@ -74,6 +76,8 @@ impl Shared {
         let outcome = tokio::select! {
             biased;
             () = self.drain.reached(Phase::Leaving) => return,
+            // The kubelet replaces no container whose startup probe has not passed, whatever its image.
+            () = self.restart.given_up.notified() => Err(BootError::GivenUp),
             outcome = Box::pin(self.try_boot(inputs)) => outcome,
         };
         if let Err(error) = outcome {
