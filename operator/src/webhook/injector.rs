@@ -29,6 +29,7 @@ mod probes;
 mod record;
 mod removal;
 pub(super) mod resources;
+mod restart;
 mod scrape;
 mod services;
 mod submission;

@@ -305,7 +305,11 @@ fn named_ports(pod: &Pod) -> Vec<(String, u16)> {
 fn sidecar_ports(config: &PodConfig) -> Vec<u16> {
     let (http, dns) = (config.http_port.unwrap_or(HTTP_PORT), config.dns_port.unwrap_or(DNS_PORT));
     let optional = config.metrics.iter().map(|it| it.port).chain(config.graceful.iter().map(|it| it.port));
-    [http, dns, OUTBOUND_PORT, PLAIN_INBOUND_PORT, HEALTH_PORT].into_iter().chain(optional).collect()
+    [http, dns, OUTBOUND_PORT, PLAIN_INBOUND_PORT, HEALTH_PORT]
+        .into_iter()
+        .chain(optional)
+        .chain(config.liveness_port)
+        .collect()
 }
 
 fn service_of(flag: &str) -> Option<(String, u16)> {

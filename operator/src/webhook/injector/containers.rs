@@ -37,6 +37,7 @@ pub(super) fn sidecar(injection: &Injection<'_>, spec: &PodSpec) -> Container {
         ports: Some(container_ports(injection)),
         startup_probe: (!injection.starts_fast).then(|| probe("/started", 1, START_LIMIT_SECONDS)),
         readiness_probe: Some(probe("/ready", 3, 3)),
+        liveness_probe: Some(liveness_probe()),
         lifecycle: Some(Lifecycle {
             post_start: injection.starts_fast.then(|| hook("wait")),
             pre_stop: Some(hook("drain")),
@@ -163,6 +164,16 @@ fn hook(verb: &str) -> LifecycleHandler {
     let address = format!("-health-address=127.0.0.1:{HEALTH_PORT}");
     let command = Some([BINARY, "sidecar", verb, &address].map(str::to_owned).into());
     LifecycleHandler { exec: Some(ExecAction { command }), ..LifecycleHandler::default() }
+}
+
+/// Fails after 15 to 20 s without a response. Every release serves `/started`, and needs no server for it once started.
+fn liveness_probe() -> Probe {
+    Probe {
+        timeout_seconds: Some(5),
+        // A hung sidecar completes no `preStop` hook, which would otherwise get the pod's grace period.
+        termination_grace_period_seconds: Some(1),
+        ..probe("/started", 5, 3)
+    }
 }
 
 fn probe(path: &str, period_seconds: i32, failure_threshold: i32) -> Probe {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use lictor_pod::restart::LIVENESS_PORT;
 use lictor_pod::{Action, Probe};
 use serde_json::{Value, json};
 
@@ -46,9 +47,10 @@ pub(super) fn for_each(pod: &mut Value, mut visit: impl FnMut(String, &mut Value
     }
 }
 
-/// The path that `handler` requests from the sidecar's health port, if it does.
+/// The path that `handler` requests from a port at which the sidecar relays, if it does.
 pub(super) fn sidecar_path(handler: &Value) -> Option<&str> {
-    handler["httpGet"]["path"].as_str().filter(|_| handler["httpGet"]["port"] == HEALTH_PORT)
+    let is_relay = [HEALTH_PORT, LIVENESS_PORT].iter().any(|port| handler["httpGet"]["port"] == *port);
+    handler["httpGet"]["path"].as_str().filter(|_| is_relay)
 }
 
 /// The actions of `pod` that the sidecar cannot run as they are written.

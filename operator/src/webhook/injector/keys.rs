@@ -119,7 +119,7 @@ const KEYS: &[(&str, &[&str])] = &[
 /// Keys that exist only under Lictor's prefix.
 const OWN_KEYS: [&str; 5] = ["inject", "services", "upstreams", "datacenter", "source-address"];
 /// Keys that the injector writes under Lictor's prefix, and overwrites in a copied pod.
-const OWN_OUTPUTS: [&str; 8] = [
+const OWN_OUTPUTS: [&str; 9] = [
     "status",
     "injected-by",
     "warnings",
@@ -128,6 +128,8 @@ const OWN_OUTPUTS: [&str; 8] = [
     "redirect-config",
     "proxy-id",
     "server-ca",
+    // `kubectl lictor upgrade-sidecars` writes it to a running pod, and a copy of that must not be rejected.
+    "sidecar-upgrade",
 ];
 
 /// Keys of gateway pods, which the injector does not support.

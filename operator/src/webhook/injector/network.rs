@@ -15,7 +15,7 @@ use super::error::AdmissionError;
 use super::injection::Injection;
 use super::listeners::{self, MetricsDefaults};
 use super::scrape::Scrape;
-use super::{handlers, multus, ports, probes, transparent};
+use super::{handlers, multus, ports, probes, restart, transparent};
 use crate::k8s::cache::CachedService;
 use crate::k8s::cluster;
 use crate::k8s::exposure::{is_redirected, plain_callers, reset_warning};
@@ -75,7 +75,12 @@ pub(super) fn configure(
     // The metrics listener depends on the rules, and the rest of the rules on its port.
     add_optional_listeners(injection, spec, annotations, callers.scrape.as_ref(), &mut taken)?;
     injection.config.mesh_ports = mesh_ports(injection).into_iter().collect();
+
+    taken.extend(&injection.services.target_ports);
+    taken.extend(callers.probes.values().map(|probe| probe.port));
+    taken.extend(callers.scrape.iter().flat_map(|scrape| &scrape.ports));
     complete_redirection(injection, spec, annotations, callers);
+    restart::configure(injection, spec, &taken, injection.image == context.image);
 
     if let Some(rules) = &injection.redirect
         && context.uses_multus

@@ -19,7 +19,7 @@ use super::containers::{self, read_only_mount};
 use super::injection::Injection;
 use super::record::{self, Record};
 use super::upstreams::Upstream;
-use super::{multus, ports, probes};
+use super::{multus, ports, probes, restart};
 use crate::k8s::container::{document, identity_volume, variable};
 use crate::k8s::labels::{CONSUL_STATUS, DERIVED_NAME, INJECTED_BY, READINESS, SIDECAR_HTTP_PORT, STATUS, WARNINGS};
 use crate::k8s::names::{INJECTED_LABEL, Names};
@@ -133,15 +133,20 @@ fn edit_spec(spec: &mut PodSpec, injection: &Injection<'_>) {
         spec.security_context.get_or_insert_default().sysctls.get_or_insert_default().push(sysctl.clone());
     }
 
+    let mut identity = identity_volume(&injection.audience);
+    if injection.config.state.is_some() {
+        restart::add_key_file(&mut identity);
+    }
+
     let volumes = spec.volumes.get_or_insert_default();
-    volumes.push(identity_volume(&injection.audience));
+    volumes.push(identity);
     if !injection.mounting.is_empty() {
         volumes.push(connect_volume());
     }
 }
 
 fn edit_container(container: &mut Container, injection: &Injection<'_>) {
-    probes::rewrite(container, &injection.config.app_health);
+    probes::rewrite(container, &injection.config);
 
     if injection.mounting.contains(&container.name.as_str()) {
         container.volume_mounts.get_or_insert_default().push(read_only_mount(CONNECT_VOLUME, CONNECT_DIRECTORY));

@@ -12,6 +12,11 @@ use crate::k8s::pod_spec::{grace_seconds, named_port, running_containers};
 
 /// Timeout of a relayed `postStart` hook. The kubelet sets none.
 const POST_START_SECONDS: i32 = 600;
+/// The last segment of a relayed liveness probe's path.
+pub(super) const LIVENESS: &str = "livez";
+/// What the kubelet's timeout of a relayed liveness probe has beyond the application's, which the sidecar applies. In
+/// that time a hung sidecar fails its own liveness or startup probe.
+pub(super) const LIVENESS_MARGIN_SECONDS: i32 = 120;
 
 /// The probes that the sidecar runs itself, and whether they are all that readiness depends on.
 pub(super) fn readiness(spec: &PodSpec, unknown: &UnknownActions) -> Readiness {
@@ -57,7 +62,7 @@ pub(super) fn relayed(spec: &PodSpec) -> BTreeMap<String, Probe> {
             })
         };
         for (name, probe) in [
-            ("livez", container.liveness_probe.clone()),
+            (LIVENESS, container.liveness_probe.clone()),
             ("readyz", container.readiness_probe.clone()),
             ("startupz", container.startup_probe.clone()),
             ("poststart", as_probe(hooks.post_start, POST_START_SECONDS)),
@@ -70,15 +75,24 @@ pub(super) fn relayed(spec: &PodSpec) -> BTreeMap<String, Probe> {
     probes
 }
 
-/// Points the container's probes and hooks that are in `relayed` at the health port.
-pub(super) fn rewrite(container: &mut Container, relayed: &BTreeMap<String, Probe>) {
+/// Points the container's probes and hooks that the sidecar relays at its ports.
+pub(super) fn rewrite(container: &mut Container, config: &PodConfig) {
     let Container { name, liveness_probe, readiness_probe, startup_probe, lifecycle, .. } = container;
-    let relay = |kind: &str| Some(path(name, kind)).filter(|path| relayed.contains_key(path)).map(|it| health_get(&it));
-    for (kind, probe) in [("livez", liveness_probe), ("readyz", readiness_probe), ("startupz", startup_probe)] {
-        if let (Some(probe), Some(get)) = (probe, relay(kind)) {
-            (probe.http_get, probe.tcp_socket, probe.grpc) = (Some(get), None, None);
+    let relay = |kind: &str| {
+        let path = path(name, kind);
+        config.app_health.contains_key(&path).then(|| health_get(&path))
+    };
+
+    for (kind, probe) in [(LIVENESS, liveness_probe), ("readyz", readiness_probe), ("startupz", startup_probe)] {
+        let (Some(probe), Some(mut get)) = (probe, relay(kind)) else { continue };
+        if kind == LIVENESS {
+            get.port = IntOrString::Int(config.liveness_port.unwrap_or(HEALTH_PORT).into());
+            probe.timeout_seconds =
+                Some(probe.timeout_seconds.unwrap_or(1).max(1).saturating_add(LIVENESS_MARGIN_SECONDS));
         }
+        (probe.http_get, probe.tcp_socket, probe.grpc) = (Some(get), None, None);
     }
+
     let Some(hooks) = lifecycle else { return };
     for (kind, hook) in [("poststart", &mut hooks.post_start), ("prestop", &mut hooks.pre_stop)] {
         if let (Some(hook), Some(get)) = (hook, relay(kind)) {

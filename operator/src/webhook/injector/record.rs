@@ -18,7 +18,7 @@ pub(super) const VARIABLE: &str = "LICTOR_INJECTION";
 /// The annotations that a metrics listener replaces.
 pub(super) const SCRAPE_KEYS: [&str; 3] = ["prometheus.io/scrape", "prometheus.io/port", "prometheus.io/path"];
 /// The fields of our containers that other webhooks set, such as an image from a mirror.
-const ADJUSTABLE: [&str; 9] = [
+const ADJUSTABLE: [&str; 10] = [
     "image",
     "command",
     "args",
@@ -28,6 +28,7 @@ const ADJUSTABLE: [&str; 9] = [
     "securityContext",
     "startupProbe",
     "readinessProbe",
+    "livenessProbe",
 ];
 
 #[derive(Default, Serialize, Deserialize)]

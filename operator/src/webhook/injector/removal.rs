@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::containers::NET;
 use super::keys::is_output;
 use super::patch::CONNECT_VOLUME;
+use super::probes::LIVENESS_MARGIN_SECONDS;
 use super::record::{History, Record, SCRAPE_KEYS};
 use super::{handlers, multus};
 use crate::k8s::cache::CachedPod;
@@ -90,6 +91,10 @@ fn restore_containers(json: &mut Value, config: &PodConfig, record: &Record) {
                 record.unknown_actions.get(path).cloned().unwrap_or_else(|| handlers::action_of(probe));
             remove_field(handler, "httpGet");
             handler[name] = fields;
+
+            if handler["timeoutSeconds"] == i64::from(probe.timeout_seconds) + i64::from(LIVENESS_MARGIN_SECONDS) {
+                handler["timeoutSeconds"] = probe.timeout_seconds.into();
+            }
         }
     });
 

@@ -13,7 +13,7 @@ use super::containers::NET;
 use super::decide::{AdmissionContext, Decision, Review, Verdict, review_original};
 use super::record::{History, Record};
 use super::removal::{self, init_container};
-use super::{handlers, ports, probes};
+use super::{handlers, ports};
 use crate::controllers::lookup::Observed;
 use crate::k8s::injected::SidecarSpec;
 use crate::k8s::json::typed;
@@ -78,7 +78,7 @@ impl Submission {
         // The kubelet would apply an unknown field to its request of the sidecar.
         handlers::for_each(&mut result, |path, handler| {
             if handlers::sidecar_path(handler) == Some(&path) {
-                handler["httpGet"] = json!(probes::health_get(&path));
+                handler["httpGet"] = json!({ "path": path, "port": handler["httpGet"]["port"] });
             }
         });
         self.retain_foreign_edits(&mut result);

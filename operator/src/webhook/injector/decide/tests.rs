@@ -8,6 +8,7 @@ mod names;
 mod plain_callers;
 mod ports;
 mod reinvocation;
+mod restart;
 mod rollouts;
 mod transparent;
 

@@ -24,7 +24,7 @@ fn probes_of_an_added_container_are_relayed_and_count_for_readiness() {
     let probe = json!({ "httpGet": { "port": 8200, "path": "/health" } });
     let agent = json!({ "name": "agent", "livenessProbe": probe, "readinessProbe": probe });
     let admitted = reinvoked(probed(), "/spec/containers/1", &agent);
-    let relayed = json!({ "httpGet": { "port": 20001, "path": "/app-health/agent/livez" } });
+    let relayed = json!({ "httpGet": { "port": 20129, "path": "/app-health/agent/livez" }, "timeoutSeconds": 121 });
     assert_eq!(admitted.pod["spec"]["containers"][1]["livenessProbe"], relayed);
     let config = admitted.config();
     let ports = ["main/readyz", "agent/livez"].map(|path| &config["appHealth"][format!("/app-health/{path}")]["port"]);
@@ -87,8 +87,9 @@ fn injecting_an_injected_pod_gives_what_injecting_the_original_gives() {
         "prometheus.io/scrape": "true", "prometheus.io/port": "9090", "prometheus.io/path": "/stats",
         "connect-inject-mount-volume": "main", "lictor.dev/upstreams": "db:543",
     });
-    let base =
-        probed().annotations(annotations).container(json!({ "livenessProbe": { "tcpSocket": { "port": 9090 } } }));
+    // The API server sets a timeout before admission.
+    let liveness = json!({ "tcpSocket": { "port": 9090 }, "timeoutSeconds": 3 });
+    let base = probed().annotations(annotations).container(json!({ "livenessProbe": liveness }));
     let cni = json!({ "inject": { "redirect": "CNI" } });
     let surroundings = [
         base.clone(),
