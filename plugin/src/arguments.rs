@@ -10,7 +10,7 @@ use crate::tap::pods::Targeted;
 use crate::tap::{TapFlags, TopFlags};
 use crate::{
     adopt, approve, backup, dns, doctor, inject, intentions, migrate, peer, recover, release, rotate, run, traffic, ui,
-    why,
+    upgrade_sidecars, why,
 };
 
 const NAME: &str = "kubectl lictor";
@@ -86,6 +86,11 @@ pub(crate) enum Verb {
     Rotate(rotate::Key),
     /// Approve the pending update of the servers, and follow it
     Approve(approve::Flags),
+    /// Give running pods a new sidecar image, without restarting their applications
+    ///
+    /// Prints its plan, and changes nothing without --yes. Exits with 2 if it leaves out a selected pod. After an
+    /// interruption, run it again.
+    UpgradeSidecars(upgrade_sidecars::Flags),
     /// Free a service name, so that another namespace can claim it
     Release(release::Flags),
     /// Peer the datacenters of two clusters

@@ -56,6 +56,11 @@ impl Error {
         self.status == Some(403)
     }
 
+    /// Whether the API server has certainly not carried the request out.
+    pub(crate) fn is_rejection(&self) -> bool {
+        self.status.is_some_and(|status| (400..500).contains(&status))
+    }
+
     /// Whether another client has written the object since it was read.
     pub(crate) fn is_conflict(&self) -> bool {
         self.status == Some(409)

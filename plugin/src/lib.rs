@@ -9,7 +9,8 @@
 //! Invariants
 //! - It acts with the user's kubeconfig, and does nothing that `kubectl` could not.
 //! - The operator carries out every operation, so one that outlasts this process or its timeout still completes.
-//!   Only `adopt` acts itself, because the operator has no rights in Consul's release. It continues where it stopped.
+//!   Only `adopt` and `upgrade-sidecars` act themselves, because the operator has no right to change Consul's release
+//!   or a workload's pod. They continue where they stopped.
 //! - A destructive verb asks on a terminal, and refuses elsewhere unless it has `--yes`.
 //! - No token is printed or put on a command line.
 
@@ -49,6 +50,7 @@ mod testing;
 pub mod traffic;
 mod tunnel;
 mod ui;
+mod upgrade_sidecars;
 mod viewer;
 mod why;
 
@@ -104,6 +106,7 @@ async fn dispatch(Arguments { kube, verb }: Arguments, note: Note) -> Result<Rep
         Verb::Dns(verb) => dns::run(&connect().await?, verb).await,
         Verb::Migrate(verb) => migrate::run(&kube, note, verb).await,
         Verb::Adopt(flags) => adopt::run(&connect().await?, flags).await,
+        Verb::UpgradeSidecars(flags) => upgrade_sidecars::run(&connect().await?, flags).await,
         Verb::Version => Ok(Report::text(concat!("Lictor v", env!("CARGO_PKG_VERSION")))),
     }
 }

@@ -26,7 +26,7 @@ pub(crate) const UNFINISHED: &str = "status.phase!=Succeeded,status.phase!=Faile
 pub(crate) struct Sidecar {
     pub pod: Pod,
     pub datacenter: Names,
-    container: Container,
+    pub container: Container,
 }
 
 /// A local port that leads to a service.
@@ -171,7 +171,7 @@ impl Sidecar {
         format!("kubectl -n {} logs {} -c {}", self.namespace(), self.pod.name_any(), self.container.name)
     }
 
-    fn state(&self) -> Option<&ContainerStatus> {
+    pub(crate) fn state(&self) -> Option<&ContainerStatus> {
         let status = self.pod.status.as_ref()?;
         let mut states = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
         states.find(|state| state.name == self.container.name)

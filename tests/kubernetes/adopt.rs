@@ -166,7 +166,7 @@ fn write_keys(harness: &Harness, target: &str, count: usize, bytes: usize) -> Ou
     harness.run(seconds(300), &["curl", "-sS", "--fail-early", "-K", &requests]).map(drop)
 }
 
-fn kill_at(harness: &Harness, command: &str, step: &str) -> Outcome {
+pub(crate) fn kill_at(harness: &Harness, command: &str, step: &str) -> Outcome {
     let script = format!(
         ": >adopt.log; {command} >>adopt.log 2>&1 &
          until grep -q '{step}' adopt.log; do kill -0 $! || {{ cat adopt.log; exit 1; }}; sleep 0.1; done

@@ -45,6 +45,7 @@ mod pruning;
 mod reports;
 mod routing;
 mod shop;
+mod sidecars;
 mod suite;
 mod teams;
 mod transparent;
@@ -533,6 +534,28 @@ fn twin() {
         phase("seeds", 10_800, twin::mesh_does_as_well),
     ];
     suite::run("twin", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn sidecars() {
+    use sidecars::{faults, upgrade};
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        phase("chart", 120, twin::chart),
+        phase("next-image", 800, sidecars::load_images),
+        phase("start", 600, sidecars::start),
+        phase("upgrade", 1200, upgrade::twenty_pods_lose_nothing),
+        phase("bad-images", 900, upgrade::bad_image_stops_at_the_first_pod),
+        phase("single", 300, upgrade::only_replica_needs_consent),
+        phase("hang", 180, faults::hung_sidecar_restarts_before_its_application),
+        phase("starved", 180, faults::starved_node_restarts_nothing),
+        phase("outage", 700, faults::crash_without_servers_changes_no_verdict),
+        phase("drain", 60, faults::node_drain_needs_no_further_flag),
+    ];
+    suite::run("sidecars", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }
 
 #[test]

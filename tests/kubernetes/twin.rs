@@ -9,6 +9,7 @@ mod events;
 pub(crate) mod neighbours;
 mod scenario;
 mod side;
+mod sidecar;
 
 use std::{
     collections::BTreeSet,
@@ -28,7 +29,8 @@ use crate::{
     applications::create_datacenter,
     calls::Tally,
     fleet::IDLE,
-    harness::{Harness, Outcome},
+    harness::{CONTROL_PLANE_NODE, Harness, Outcome},
+    images::LictorImage,
     install,
     manifests::{self, API, Workload},
     reports::seeds,
@@ -92,9 +94,11 @@ pub(crate) fn start(Fixture { harness, .. }: &Fixture) -> Outcome {
 pub(crate) fn mesh_does_as_well(Fixture { harness, .. }: &Fixture) -> Outcome {
     let _webhook = neighbours::start_webhook(harness)?;
     let seeds = seeds(sized(1, FULL_SEEDS))?;
+    let tag = ["images", "tag", "--force", &LictorImage::from_env()?.name, sidecar::NEXT_IMAGE];
+    harness.containerd(CONTROL_PLANE_NODE, &tag)?;
 
     let mut failed = Vec::new();
-    run_all(harness, seeds.clone(), |seed, result| {
+    run_all(harness, seeds.clone(), Scenario::generate, |seed, result| {
         failed.push(format!("seed {seed}: {}", result.map_or_else(|error| error, |fault| fault.to_string())));
         ControlFlow::Continue(())
     });
@@ -111,7 +115,14 @@ pub(crate) fn finds_the_faults_of_the_release(Fixture { harness, .. }: &Fixture)
     let _webhook = neighbours::start_webhook(harness)?;
     let mut missing = BTreeSet::from(["identity", "shutdown", "reinjection", "resources"]);
 
-    run_all(harness, seeds(FULL_SEEDS)?, |seed, result| {
+    // That release cannot restart a sidecar alone, which would hide the faults of the later events.
+    let generate = |seed| {
+        let mut scenario = Scenario::generate(seed);
+        scenario.events.retain(|event| !matches!(event, Event::Sidecar(..)));
+        scenario
+    };
+
+    run_all(harness, seeds(FULL_SEEDS)?, generate, |seed, result| {
         if let Some(kind) = result.ok().and_then(|fault| fault.kind())
             && missing.remove(kind)
         {
@@ -124,7 +135,12 @@ pub(crate) fn finds_the_faults_of_the_release(Fixture { harness, .. }: &Fixture)
 }
 
 /// Passes each seed that does not succeed to `report`, until that breaks.
-fn run_all(harness: &Harness, seeds: Range<u64>, report: impl FnMut(u64, Outcome<Fault>) -> ControlFlow<()> + Send) {
+fn run_all(
+    harness: &Harness,
+    seeds: Range<u64>,
+    generate: fn(u64) -> Scenario,
+    report: impl FnMut(u64, Outcome<Fault>) -> ControlFlow<()> + Send,
+) {
     let remaining = Mutex::new(seeds);
     let report = Mutex::new(report);
     let next = || remaining.lock().next();
@@ -132,7 +148,7 @@ fn run_all(harness: &Harness, seeds: Range<u64>, report: impl FnMut(u64, Outcome
 
     let work = || {
         while let Some(seed) = next() {
-            let scenario = Scenario::generate(seed);
+            let scenario = generate(seed);
             let outcome = if scenario.requests_much_cpu() {
                 // Beside other seeds, the scheduler would find no CPU for it on a node with two cores.
                 let _exclusive = node.write();
@@ -233,7 +249,7 @@ fn compare(twins: &[Side<'_>; 2], event: Event) -> Outcome<Option<String>> {
     let dials_a_closed_port = event == Event::Resize && meshed.scenario.service_type == "headless";
     let margin =
         if plain_failures == 0 && !dials_a_closed_port { 0 } else { (lag * CALLS_PER_SECOND).as_secs() as usize };
-    if meshed_failures > plain_failures + margin {
+    if meshed_failures > plain_failures + margin && !event.may_fail_calls(meshed) {
         return Ok(Some(format!("more calls failed in the mesh: {meshed_calls}")));
     }
     Ok(None)

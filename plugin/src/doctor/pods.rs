@@ -14,13 +14,13 @@ use lictor_types::address_table::{GATEWAY_META, POD_UID_META};
 use lictor_types::check::SERF_HEALTH;
 use serde::Deserialize;
 
-use crate::Result;
 use crate::checks::{Check, Outcome};
 use crate::cluster::{Cluster, list};
 use crate::datacenter::Datacenter;
 use crate::output::{counted, some_of};
 use crate::servers::Servers;
 use crate::sidecar::{Sidecar, UNFINISHED, restart_commands};
+use crate::{Result, upgrade_sidecars};
 
 /// The sidecar's startup probe gives up after this long.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -75,8 +75,19 @@ fn evaluate_sidecars(datacenter: &Datacenter, pods: &[Sidecar], image: Option<&s
     }
     let outdated = select(&|it| image.is_some_and(|image| image != it.image()));
     if let Some(image) = image.filter(|_| !outdated.is_empty()) {
-        let message = format!("the image is not {image} in {}", some_of(&outdated));
-        checks.push(Check::warning(NAME, message, "restart them").with_command(restart(&outdated)));
+        let message = |pods: &[&Sidecar]| {
+            format!("the image is not {image} in {}: {}", counted(pods.len(), "pod"), some_of(pods))
+        };
+        let (in_place, replaced): (Vec<_>, Vec<_>) =
+            outdated.into_iter().partition(|sidecar| upgrade_sidecars::obstacle(sidecar).is_none());
+
+        if !in_place.is_empty() {
+            let command = format!("kubectl lictor upgrade-sidecars -A -d {}", datacenter.names.name);
+            checks.push(Check::warning(NAME, message(&in_place), "upgrade them in place").with_command(command));
+        }
+        if !replaced.is_empty() {
+            checks.push(Check::warning(NAME, message(&replaced), "restart them").with_command(restart(&replaced)));
+        }
     }
     let warned = select(&|it| it.pod.annotations().contains_key("lictor.dev/warnings"));
     if !warned.is_empty() {
@@ -197,6 +208,21 @@ mod tests {
         );
         assert_has(&evaluate(&["new"], "Stable", "lictor:1"), "FAIL ");
         assert_has(&evaluate(&["old"], "Stable", "lictor:2"), "kubectl -n demo rollout restart deployment/web");
+    }
+
+    #[test]
+    fn older_sidecars_are_counted_with_the_command_that_upgrades_them() {
+        let mut restartable = json!(pod("api", &[], None));
+        let config = json!({"name": lictor_pod::CONFIG_VARIABLE, "value": r#"{"state": {}}"#});
+        restartable["spec"]["initContainers"][0]["env"] = json!([config]);
+        let pods = [Sidecar::of(serde_json::from_value(restartable).unwrap()).unwrap(), sidecar("web")];
+
+        let checks = evaluate_sidecars(&datacenter(json!({}), json!({})), &pods, Some("lictor:2"), SystemClock.now());
+
+        let [in_place, replaced] = &checks[..] else { panic!("{}", text(&checks)) };
+        assert_eq!(in_place.message, "the image is not lictor:2 in 1 pod: demo/api-5d-x");
+        assert_has(&in_place.text(), "kubectl lictor upgrade-sidecars -A -d dc1");
+        assert_has(&replaced.text(), "rollout restart deployment/web");
     }
 
     #[test]

@@ -85,8 +85,9 @@ pub(crate) fn finds_the_faults_of_the_release(Fixture { harness, .. }: &Fixture)
     for seed in seeds(25 * SEEDS)? {
         let scenario = Scenario::generate(seed, &chart);
         // That release refuses these, or lacks the step.
-        let is_refused = [Feature::Injector, Feature::Alias, Feature::Sync].iter().any(|feature| scenario.has(*feature))
-            || (scenario.has(Feature::NodeAgents) && scenario.has(Feature::Definitions));
+        let is_refused =
+            [Feature::Injector, Feature::Alias, Feature::Sync].iter().any(|feature| scenario.has(*feature))
+                || (scenario.has(Feature::NodeAgents) && scenario.has(Feature::Definitions));
         if is_refused || scenario.tls != Tls::Off || scenario.step.is_none_or(|step| step.starts_with("giving")) {
             continue;
         }

@@ -8,6 +8,7 @@ use super::{
     DATACENTERS, DENIED_CALLER, INSIDE,
     scenario::{HANDOVER_SECONDS, Handler, NAME},
     side::{SETTLE_LIMIT, Side, is_ready},
+    sidecar::{Circumstance, Mishap},
 };
 use crate::{
     harness::{Outcome, Pod, parse},
@@ -30,9 +31,23 @@ pub(super) enum Event {
     Restore {
         datacenter: usize,
     },
+    Sidecar(Mishap, Circumstance),
 }
 
 impl Event {
+    /// Whether calls may fail in the mesh alone. docs/reference/sidecar-restarts.md has these limits.
+    pub(super) fn may_fail_calls(self, side: &Side<'_>) -> bool {
+        match self {
+            // Without another replica behind the dialled address, no sidecar takes the call.
+            Self::Sidecar(Mishap::Upgrade, Circumstance::Ordinary | Circumstance::WithoutServers) => {
+                side.scenario.replicas() == 1 || side.scenario.service_type == "headless"
+            }
+            // A crash or a hang loses the calls that the sidecar holds, and the test's own deny fails the others.
+            Self::Sidecar(..) => true,
+            _ => false,
+        }
+    }
+
     /// Returns once the workload has settled again.
     pub(super) fn apply(self, side: &Side<'_>) -> Outcome {
         let pods = side.wait_for_pods(side.scenario.replicas())?;
@@ -46,6 +61,7 @@ impl Event {
             Self::Resize => resize(side, &first),
             Self::DebugCopy => copy(side, &first),
             Self::Restore { datacenter } => restore(side, pods, DATACENTERS[datacenter]),
+            Self::Sidecar(mishap, circumstance) => mishap.apply(side, &pods, circumstance),
         }?;
 
         side.wait_for_pods(side.scenario.replicas()).map(drop)

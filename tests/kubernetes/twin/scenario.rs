@@ -7,6 +7,7 @@ use super::{
     OUTSIDE,
     events::{Event, REVISION_LABEL},
     neighbours::{ADDITIONS, Rule, WEBHOOK_LABEL, WEBHOOKS},
+    sidecar::{Circumstance, Mishap},
 };
 use crate::manifests;
 
@@ -111,6 +112,10 @@ impl Scenario {
 
         // These replace the workload, so they come last.
         scenario.events.extend(maybe(rng, &[Event::Canary, Event::BlueGreen]));
+
+        let mishap = pick(rng, &[Mishap::Crash, Mishap::Hang, Mishap::Upgrade]);
+        let circumstance = pick(rng, &[Circumstance::Ordinary, Circumstance::WithoutServers, Circumstance::AfterDeny]);
+        scenario.events.insert(2, Event::Sidecar(mishap, circumstance));
         scenario
     }
 

@@ -74,7 +74,7 @@ impl<'a> Side<'a> {
         Ok(())
     }
 
-    fn intentions(&self) -> Vec<Value> {
+    pub(super) fn intentions(&self) -> Vec<Value> {
         let source = |name: &str, action: &str| json!({"name": name, "namespace": INSIDE, "action": action});
         let resource = |name: &str, destination: &str, sources: Value| {
             let spec = json!({"destination": {"name": destination}, "sources": sources});

@@ -2,6 +2,7 @@
 //
 //	load serve PROTOCOL ADDRESS
 //	load call PROTOCOL ADDRESS ROUNDS CALLS UPLOAD-BYTES DOWNLOAD-BYTES HOLD-MS PAUSE-MS
+//	load steady PROTOCOL ADDRESS
 //
 // The calls of a round run at once. The server holds each before it reads, and the client pauses after each 64 KiB.
 package main
@@ -46,6 +47,10 @@ func main() {
 		}
 		log.Fatal(serve(protocol, listener))
 	}
+	if os.Args[1] == "steady" {
+		steady(connect(protocol, address))
+		return
+	}
 
 	var call spec
 	var rounds, calls, pause int
@@ -62,13 +67,9 @@ func main() {
 func round(client exchange, calls int, call spec, pause time.Duration) {
 	results := make(chan error, calls)
 	for number := range calls {
-		go func() {
-			results <- client(
-				fmt.Sprintf("/twin/%d-%d-%d-%d", number, call.upload, call.download, call.hold),
-				func(body io.Writer) error { return write(body, number, call.upload, pause) },
-				func(body io.Reader) error { return verify(body, number, call.download, pause) },
-			)
-		}()
+		numbered := call
+		numbered.number = number
+		go func() { results <- makeCall(client, numbered, pause) }()
 	}
 
 	for range calls {
@@ -76,6 +77,14 @@ func round(client exchange, calls int, call spec, pause time.Duration) {
 			log.Fatal("a call has failed: ", err)
 		}
 	}
+}
+
+func makeCall(client exchange, call spec, pause time.Duration) error {
+	return client(
+		fmt.Sprintf("/twin/%d-%d-%d-%d", call.number, call.upload, call.download, call.hold),
+		func(body io.Writer) error { return write(body, call.number, call.upload, pause) },
+		func(body io.Reader) error { return verify(body, call.number, call.download, pause) },
+	)
 }
 
 func handle(name string, request io.Reader, response io.Writer) error {
