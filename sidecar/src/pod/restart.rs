@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_pod::restart::{RestartStatus, STATE_VERSION};
+use lictor_rpc::stream::RestoredTopics;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -25,6 +26,8 @@ pub(crate) struct Restart {
     is_hung: AtomicBool,
     /// Notified when a start is to be given up.
     pub(crate) given_up: Notify,
+    /// They outlast a start that fails, because dropping them deletes their records.
+    pub(crate) restored: Mutex<Option<RestoredTopics>>,
 }
 
 impl Restart {

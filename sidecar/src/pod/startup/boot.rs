@@ -17,7 +17,6 @@ use lictor_proxy::{PlanSource, ProxyDeps};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::enrollment::{Granted, LoginStore, Session, saving_to};
 use lictor_rpc::login::LoginConnection;
-use lictor_rpc::stream::RestoredTopics;
 use lictor_runtime::transport::SharedTransport;
 use lictor_types::{Credential, ServiceName};
 use tokio::sync::watch;
@@ -66,8 +65,6 @@ struct LoggedIn<'a> {
     trust_domain: TrustDomain,
     /// Whether the servers allow a call that no intention matches.
     default_allow: bool,
-    /// Only with a saved state.
-    restored: Option<RestoredTopics>,
 }
 
 impl Shared {
@@ -97,7 +94,7 @@ impl Shared {
         let BootInputs { ports, publishers, credentials, transport, material, gateway } = inputs;
         let BoundPorts { inbound, upstreams, mut transparent } = ports;
 
-        let LoggedIn { member, trust_domain, default_allow, restored } = self.log_in(transport, material).await?;
+        let LoggedIn { member, trust_domain, default_allow } = self.log_in(transport, material).await?;
 
         self.step.send_replace(Step::AwaitingCertificates);
         self.renew_certificates(member, publishers, &trust_domain)?;
@@ -131,9 +128,7 @@ impl Shared {
         };
 
         self.step.send_replace(Step::AwaitingIntentions);
-        if let Some(restored) = restored {
-            self.catch_up(member, restored).await;
-        }
+        self.catch_up(member).await;
         self.open_inbound(&inbounds, inbound).await?;
 
         self.step.send_replace(Step::Registering);
@@ -154,16 +149,18 @@ impl Shared {
 
     /// Waits briefly for a deny that was written while no sidecar ran. Then follows the previous process' topics for
     /// as long as that would have without a call.
-    async fn catch_up(&self, member: &Member, restored: RestoredTopics) {
+    async fn catch_up(&self, member: &Member) {
+        let is_behind = || self.restart.restored.lock().as_ref().is_some_and(|restored| !restored.are_current());
         let deadline = Instant::now() + CATCH_UP_LIMIT;
-        while !restored.are_current() && member.forwarder.may_be_reachable() && Instant::now() < deadline {
+        while is_behind() && member.forwarder.may_be_reachable() && Instant::now() < deadline {
             sleep(CATCH_UP_INTERVAL).await;
         }
 
         if self.restart.has_resumed() {
+            let restart = Arc::clone(&self.restart);
             self.background_tasks.spawn(async move {
                 sleep(IDLE_LIMIT).await;
-                drop(restored);
+                restart.restored.lock().take();
             });
         }
     }
@@ -204,13 +201,11 @@ impl Shared {
         };
 
         let member = self.join(&granted, transport, connection)?;
-        let restored = match self.restart.state.clone() {
-            Some(state) => Some(member.forwarder.stream_with_store(&member.watcher.token, state)),
-            None => {
-                member.forwarder.stream_for(&member.watcher.token);
-                None
-            }
-        };
+        if let Some(state) = self.restart.state.clone() {
+            *self.restart.restored.lock() = Some(member.forwarder.stream_with_store(&member.watcher.token, state));
+        } else {
+            member.forwarder.stream_for(&member.watcher.token);
+        }
         listeners::open(&member.agent, None, &self.api_tasks).await.map_err(AgentError::Listeners)?;
 
         // A later login yields a new token, which the agent and all watches must use from then on.
@@ -234,7 +229,6 @@ impl Shared {
             member,
             trust_domain: granted.trust_domain,
             default_allow: granted.grant.default_intention_allow,
-            restored,
         })
     }
 
