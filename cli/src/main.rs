@@ -32,6 +32,7 @@ mod terminal;
 use std::process::ExitCode;
 
 use arguments::Parsed;
+use lictor_identity::key_exchange;
 use output::report;
 
 // A test target in the same cargo invocation activates this package's dev-dependencies, and with them every test feature.
@@ -46,6 +47,10 @@ fn main() -> ExitCode {
     }
     if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
         eprintln!("a TLS provider was installed before main began");
+        return ExitCode::FAILURE;
+    }
+    if let Err(error) = choose_key_exchange() {
+        eprintln!("{}: {error}", key_exchange::VARIABLE);
         return ExitCode::FAILURE;
     }
     lictor_proxy::io::set_allocator_purge(allocator::purge);
@@ -63,4 +68,11 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn choose_key_exchange() -> Result<(), String> {
+    if let Some(value) = input::variable(key_exchange::VARIABLE) {
+        key_exchange::set_post_quantum(arguments::go_bool(&value)?);
+    }
+    Ok(())
 }

@@ -18,10 +18,12 @@ use lictor_agent_core::serf::{KeysError, Pools};
 use lictor_agent_core::tls_reload::{FilesInForce, LOOK_INTERVAL, follow_authorities, follow_certificate};
 use lictor_agent_core::{Agent, AgentIdentity};
 use lictor_config::Config;
+use lictor_identity::key_exchange::GROUP_LABELS;
 use lictor_identity::mesh_ca::LEAF_LIFETIME;
 use lictor_identity::{RpcMaterial, RpcTrust, SpiffeError, Tls, TlsTransport};
 use lictor_rpc::enrollment::Proof;
 use lictor_runtime::fs::{Fs, MemoryFs, RealFs};
+use lictor_runtime::metrics::Metrics;
 use lictor_runtime::transport::{Boxed, SharedTransport};
 use lictor_runtime::{Clock, Resolver, Rng, Tasks};
 use lictor_state::access::Authorizer;
@@ -304,6 +306,16 @@ impl Server {
     }
 }
 
+fn report_key_exchanges(metrics: &Metrics, material: Arc<RpcMaterial>) {
+    let counters = GROUP_LABELS.map(|group| metrics.counter("rpc.key_exchanges", &[("group", group)]));
+
+    metrics.collect(move |_| {
+        for (counter, handshakes) in counters.iter().zip(material.key_exchanges().take()) {
+            counter.add(handshakes);
+        }
+    });
+}
+
 async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &Tasks) -> Result<Server, StartError> {
     let ServerDeps { clock, rng, resolver, state_base } = deps;
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -358,6 +370,7 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     .await?;
     crate::wan::gateways::start(&core.datacenter, wan_dialer, identity.member(), tasks);
     cert_expiry::watch(&core.datacenter, expiries.clone(), tasks);
+    report_key_exchanges(&core.datacenter.metrics(), Arc::clone(&rpc_material));
     if let Some(data) = config.data_dir.clone() {
         tasks.spawn(quarantine::note_others(Arc::clone(&core.datacenter), identity.node_name.clone(), data));
     }

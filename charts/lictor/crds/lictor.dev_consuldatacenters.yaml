@@ -1101,6 +1101,12 @@ spec:
                   Suspends reconciliation. The operator still updates the status and injects
                   sidecars.
                 type: boolean
+              postQuantum:
+                description: |-
+                  Whether servers, sidecars and gateways use the post-quantum key exchange X25519MLKEM768; by default they do. Turn
+                  it off if a device on the network drops a ClientHello that spans two packets. Running sidecars retain their setting.
+                nullable: true
+                type: boolean
               profile:
                 default: Lictor
                 description: |-

@@ -20,6 +20,8 @@ pub mod files;
 #[doc(hidden)]
 pub mod gateway_path;
 pub mod insecure;
+#[doc(hidden)]
+pub mod key_exchange;
 pub mod loopback;
 pub mod material;
 pub mod mesh_ca;

@@ -7,7 +7,7 @@
 pub mod peering;
 
 use std::fmt;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use lictor_runtime::transport::{ALPN_LOGIN, ALPN_RAFT, ALPN_RPC};
 use lictor_runtime::{Bug, Clock, PeerIdentity};
@@ -27,6 +27,7 @@ use rustls::{
 
 use crate::credentials::Credential;
 use crate::gateway_path::ALPN_GOSSIP;
+use crate::key_exchange::Providers;
 use crate::material::{KeyedChain, Roots, provider};
 use crate::peers::{PeerError, RpcTrust, peer_spiffe_id, unix_time};
 use crate::spiffe::{SpiffeId, TrustDomain};
@@ -38,6 +39,7 @@ const LABEL_BYTES_MAX: usize = 63;
 #[derive(Clone)]
 pub struct Tls {
     clock: Arc<dyn Clock>,
+    providers: &'static Providers,
 }
 
 impl fmt::Debug for Tls {
@@ -49,7 +51,14 @@ impl fmt::Debug for Tls {
 impl Tls {
     /// Validates certificates against `clock`.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock }
+        Self { clock, providers: Providers::of_process() }
+    }
+
+    /// Neither offers nor accepts X25519MLKEM768, whatever the process's setting is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_post_quantum(self) -> Self {
+        Self { providers: Providers::get(false), ..self }
     }
 
     /// The clock for certificate validation.
@@ -83,7 +92,7 @@ impl Tls {
     }
 
     fn rpc_server_with(&self, own: &KeyedChain, verifier: RpcClientVerifier) -> Result<Arc<ServerConfig>, TlsError> {
-        let mut config = ServerConfig::builder_with_details(provider(), self.time())
+        let mut config = ServerConfig::builder_with_details(self.provider(), self.time())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::new(verifier))
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(own.certified())));
@@ -104,7 +113,7 @@ impl Tls {
         protocol: &str,
     ) -> Result<Arc<ClientConfig>, TlsError> {
         let verifier = RpcServerVerifier { trust: Arc::clone(trust) };
-        let mut config = self.client(provider(), Arc::new(verifier), own)?;
+        let mut config = self.client(self.provider(), Arc::new(verifier), own)?;
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
         Ok(Arc::new(config))
     }
@@ -119,7 +128,7 @@ impl Tls {
             roots: credential.roots().clone(),
             trust_domain: credential.id().trust_domain().clone(),
         };
-        let mut config = ServerConfig::builder_with_details(provider(), self.time())
+        let mut config = ServerConfig::builder_with_details(self.provider(), self.time())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::new(verifier))
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(credential.chain().certified())));
@@ -134,7 +143,7 @@ impl Tls {
     /// The provider lacks TLS 1.3, which aws-lc-rs does not.
     pub fn mesh_client(&self, credential: &Credential, expected: &SpiffeId) -> Result<Arc<ClientConfig>, TlsError> {
         let verifier = MeshServerVerifier { roots: credential.roots().clone(), expected: expected.clone() };
-        Ok(Arc::new(self.client(mesh_provider(), Arc::new(verifier), Some(credential.chain()))?))
+        Ok(Arc::new(self.client(self.mesh_provider(), Arc::new(verifier), Some(credential.chain()))?))
     }
 
     /// An HTTPS listener for HTTP/2 and HTTP/1.1. Requires a client certificate under `clients`, if given.
@@ -162,6 +171,14 @@ impl Tls {
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own.certified())));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(Arc::new(config))
+    }
+
+    fn provider(&self) -> Arc<CryptoProvider> {
+        Arc::clone(&self.providers.general)
+    }
+
+    fn mesh_provider(&self) -> Arc<CryptoProvider> {
+        Arc::clone(&self.providers.mesh_client)
     }
 
     fn client(
@@ -224,16 +241,6 @@ pub fn mesh_server_name(expected: &SpiffeId) -> Result<ServerName<'static>, Peer
     let (namespace, name) = scoped.unwrap_or(("default", service.as_str()));
     let name = format!("{name}.{namespace}.{datacenter}.internal.{trust_domain}");
     ServerName::try_from(name).map_err(|_| other_identity())
-}
-
-/// Prefers AES-128-GCM, as Envoy does. It matches the strength of the key exchange, and is the fastest suite.
-fn mesh_provider() -> Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-        let mut crypto = CryptoProvider::clone(&provider());
-        crypto.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-        Arc::new(crypto)
-    });
-    Arc::clone(&PROVIDER)
 }
 
 /// Disables session storage and tickets, because resumption skips certificate verification.

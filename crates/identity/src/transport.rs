@@ -32,6 +32,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
 use crate::gateway_path::{ALPN_GOSSIP, without_id};
+use crate::key_exchange::KeyExchanges;
 use crate::material::KeyedChain;
 use crate::peers::{PeerError, RpcTrust, authorize_protocol, valid_until};
 use crate::tls::Tls;
@@ -74,6 +75,7 @@ pub struct RpcMaterial {
     accept_limit_millis: AtomicU64,
     connections_of_one: AtomicUsize,
     mesh_roots_due: OnceLock<Instant>,
+    key_exchanges: KeyExchanges,
 }
 
 impl RpcMaterial {
@@ -88,6 +90,7 @@ impl RpcMaterial {
             accept_limit_millis,
             connections_of_one,
             mesh_roots_due: OnceLock::new(),
+            key_exchanges: KeyExchanges::default(),
         })
     }
 
@@ -102,6 +105,12 @@ impl RpcMaterial {
     #[doc(hidden)]
     pub fn expect_mesh_roots(&self) {
         self.mesh_roots_due.get_or_init(|| Instant::now() + MESH_ROOTS_LIMIT);
+    }
+
+    /// The handshakes of accepted connections.
+    #[doc(hidden)]
+    pub fn key_exchanges(&self) -> &KeyExchanges {
+        &self.key_exchanges
     }
 
     fn is_loading_mesh_roots(&self) -> bool {
@@ -408,6 +417,7 @@ async fn handshake(
     let stream = timeout(limit, shaking).await??;
 
     let session = stream.get_ref().1;
+    material.key_exchanges.count(session);
     let protocol = session.alpn_protocol();
     let (chain, now) = (session.peer_certificates(), material.tls.clock().now());
     let refused = |error: PeerError| io::Error::new(io::ErrorKind::PermissionDenied, error);

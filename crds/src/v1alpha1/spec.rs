@@ -132,6 +132,11 @@ pub struct ConsulDatacenterSpec {
     #[serde(default)]
     pub tls: Tls,
 
+    /// Whether servers, sidecars and gateways use the post-quantum key exchange X25519MLKEM768; by default they do. Turn
+    /// it off if a device on the network drops a ClientHello that spans two packets. Running sidecars retain their setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub post_quantum: Option<bool>,
+
     /// The cert-manager issuer that signs the mesh CA. The CA's key stays in the servers. Removing this returns to a
     /// generated root.
     #[serde(default, skip_serializing_if = "Option::is_none")]

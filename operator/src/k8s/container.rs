@@ -60,6 +60,11 @@ pub(crate) fn document(name: &str, value: &impl Serialize) -> EnvVar {
     variable(name, &json!(value).to_string().replace('$', "\\u0024"))
 }
 
+/// The variable for `spec.postQuantum`. The default needs none, so that an upgrade changes no pod for it.
+pub(crate) fn key_exchange_variable(post_quantum: Option<bool>) -> Option<EnvVar> {
+    (post_quantum == Some(false)).then(|| variable(lictor_identity::key_exchange::VARIABLE, "false"))
+}
+
 /// The variables with which a sidecar or a gateway logs in and registers.
 pub(crate) fn login_variables(server_ca: &str) -> Vec<EnvVar> {
     vec![

@@ -19,7 +19,7 @@ use rustls::{
     ClientConfig, DigitallySignedStruct, DistinguishedName, Error as TlsError, ServerConfig, SignatureScheme,
 };
 
-use super::{Tls, forget_sessions, joined, mesh_provider, with_tls12_suites};
+use super::{Tls, forget_sessions, joined, with_tls12_suites};
 use crate::credentials::Credential;
 use crate::material::{MaterialError, Roots, provider};
 use crate::peers::{PeerError, only_uri};
@@ -64,7 +64,7 @@ impl Tls {
     /// Inbound mTLS for the services of `peer`, and for our mesh gateways, which call on their behalf.
     pub fn server_for_peer(&self, own: &Arc<Credential>, peer: &PeerTrust) -> Result<Arc<ServerConfig>, TlsError> {
         let mut config = ServerConfig::builder_with_details(
-            with_tls12_suites(provider(), peer.tls12_suites.as_deref()),
+            with_tls12_suites(self.provider(), peer.tls12_suites.as_deref()),
             self.time(),
         )
         .with_protocol_versions(&[&TLS13, &TLS12])?
@@ -82,7 +82,7 @@ impl Tls {
         identities: &[String],
     ) -> Result<Arc<ClientConfig>, TlsError> {
         let mut config = ClientConfig::builder_with_details(
-            with_tls12_suites(mesh_provider(), peer.tls12_suites.as_deref()),
+            with_tls12_suites(self.mesh_provider(), peer.tls12_suites.as_deref()),
             self.time(),
         )
         .with_protocol_versions(&[&TLS13, &TLS12])?
@@ -104,7 +104,7 @@ impl Tls {
             keys: SubjectPublicKeyInfoDer::pem_slice_iter(anchors.as_bytes()).flatten().collect(),
         };
 
-        let mut config = ClientConfig::builder_with_details(provider(), self.time())
+        let mut config = ClientConfig::builder_with_details(self.provider(), self.time())
             .with_protocol_versions(&[&TLS13, &TLS12])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::fixture::*;
+use lictor_identity::key_exchange::KeyExchanges;
 use lictor_identity::{Credential, KeyedChain, SpiffeId, SpokenTls, mesh_server_name, peer_spiffe_id};
 use lictor_runtime::Bug;
 use rustls::pki_types::ServerName;
@@ -91,6 +92,31 @@ async fn services_authenticate_each_other() {
     assert_eq!(peer_spiffe_id(client.get_ref().1.peer_certificates().unwrap()).unwrap(), expected);
     assert_eq!(server.get_ref().1.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
     assert_eq!(server.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Full));
+}
+
+#[tokio::test]
+async fn key_exchange_is_post_quantum_unless_one_side_lacks_it_and_needs_no_retry() {
+    let fixture = Fixture::new();
+    let (api, web) = (fixture.workload("api"), fixture.workload("web"));
+    let (on, off) = (tls_at(now()), tls_at(now()).without_post_quantum());
+
+    for (inbound, outbound, expected) in [(&on, &on, [2, 0, 0]), (&on, &off, [0, 2, 0]), (&off, &on, [0, 2, 0])] {
+        let counts = KeyExchanges::default();
+        let mesh = (inbound.mesh_server(&api), outbound.mesh_client(&web, &fixture.service("api")), name());
+        let rpc = (
+            inbound.rpc_server(&fixture.server(), &fixture.trust),
+            outbound.rpc_client(None, &fixture.trust, "login/1"),
+            fixture.trust.server_name().clone(),
+        );
+
+        for (server, client, name) in [mesh, rpc] {
+            let (server, client) = shake(server.unwrap(), client.unwrap(), name).await;
+            let (server, _client) = (server.unwrap(), client.unwrap());
+            assert_eq!(server.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Full));
+            counts.count(server.get_ref().1);
+        }
+        assert_eq!(counts.take(), expected);
+    }
 }
 
 #[tokio::test]

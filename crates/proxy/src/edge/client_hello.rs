@@ -147,6 +147,7 @@ mod tests {
     use tokio::io::BufReader;
 
     use super::*;
+    use crate::testing::{certificate, mesh_ca, spiffe_id};
 
     /// A ClientHello with about `padding` more bytes, in records of at most `record_size`.
     fn hello(name: &str, padding: usize, record_size: Option<usize>) -> Vec<u8> {
@@ -177,6 +178,22 @@ mod tests {
             assert!(read.accept().is_ok());
         }
         assert_eq!(read_in_pieces(&hello("127.0.0.1", 0, None), 512).unwrap().server_name(), None);
+    }
+
+    #[test]
+    fn post_quantum_hello_of_a_sidecar_is_read_in_pieces() {
+        let (tls, web) = (lictor_identity::Tls::new(Arc::new(lictor_runtime::SystemClock)), spiffe_id("web"));
+        let config = tls.mesh_client(&certificate(&mesh_ca(), "api"), &web).unwrap();
+        let name = lictor_identity::mesh_server_name(&web).unwrap();
+        let mut bytes = Vec::new();
+        ClientConnection::new(config, name.clone()).unwrap().write_tls(&mut bytes).unwrap();
+        assert!(bytes.len() > 1216, "it has the share of X25519MLKEM768");
+
+        for piece in [1, 536, 1220] {
+            let read = read_in_pieces(&bytes, piece).unwrap();
+            assert_eq!(read.server_name(), Some(&*name.to_str()));
+            assert!(read.accept().is_ok());
+        }
     }
 
     #[test]

@@ -188,7 +188,7 @@ async fn open_tls(port: &Port, io: ReadAhead, hello: ClientHello) -> Result<(Str
                     Ok(accepted) => termination.handshake(accepted, io).await,
                     Err(error) => return refuse_hello(io, error).await,
                 };
-                port.shared.metrics.counters.count_handshake(stream.is_ok());
+                port.shared.metrics.counters.count_handshake(stream.as_ref().ok().and_then(Stream::session));
                 return Ok((stream?, Arc::clone(listener)));
             }
             Mode::Http | Mode::Tcp | Mode::Broken => {}

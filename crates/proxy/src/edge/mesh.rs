@@ -207,7 +207,7 @@ impl MeshGateway {
             .alpn_protocols
             .extend(http_protocol(&start.client_hello(), route.upstream.plan().protocol));
         let session = start.into_stream_with(config, |session| session.set_buffer_limit(Some(TLS_BUFFER))).await;
-        self.metrics.counters.count_handshake(session.is_ok());
+        self.metrics.counters.count_handshake(session.as_ref().ok().map(|stream| &***stream.get_ref().1));
         let stream = Stream::from(TlsStream::Server(session?));
         let caller = peer_spiffe_id(stream.peer_certificates()).map_err(io::Error::other)?;
         let element = client_cert::element(own.id(), &caller, stream.peer_certificates());

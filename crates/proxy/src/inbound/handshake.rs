@@ -80,7 +80,7 @@ impl Inbound {
             () = self.tasks.stopping() => return None,
             outcome = self.queued_handshake(opening, caller, own, &rules, shared) => outcome.transpose()?,
         };
-        self.counters.count_handshake(outcome.is_ok());
+        self.counters.count_handshake(outcome.as_ref().ok().and_then(|accepted| accepted.stream.session()));
 
         match outcome {
             Ok(accepted) => Some((accepted, permits)),

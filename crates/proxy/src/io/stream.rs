@@ -97,10 +97,15 @@ impl Stream {
         }
     }
 
+    /// The TLS session directly on the socket, unless that carries another.
+    pub(crate) fn session(&self) -> Option<&rustls::CommonState> {
+        let Kind::Tls(tls) = &self.transport.kind else { return None };
+        Some(tls.stream.get_ref().1)
+    }
+
     /// The protocol that the TLS handshake has selected.
     pub(crate) fn alpn_protocol(&self) -> Option<&[u8]> {
-        let Kind::Tls(tls) = &self.transport.kind else { return None };
-        tls.stream.get_ref().1.alpn_protocol()
+        self.session()?.alpn_protocol()
     }
 
     /// A secret that only the two ends of the TLS session can derive.

@@ -409,7 +409,7 @@ impl Dialer {
         let limit_buffer = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(TLS_BUFFER));
         let connector = TlsConnector::from(Arc::clone(&hello.config));
         let stream = connector.connect_with(hello.name.clone(), socket, limit_buffer).await;
-        self.counters.count_handshake(stream.is_ok());
+        self.counters.count_handshake(stream.as_ref().ok().map(|stream| &***stream.get_ref().1));
 
         let is_reset =
             |error: &io::Error| matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof);

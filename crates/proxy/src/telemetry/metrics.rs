@@ -8,12 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use lictor_identity::key_exchange::{GROUP_LABELS, KeyExchanges};
 use lictor_proxy_config::Tracing;
 use lictor_runtime::Resolver;
 use lictor_runtime::metrics::prometheus::{Encoder, Family};
 use lictor_runtime::transport::Boxed;
 use lictor_types::traffic::{Counts, Edge};
 use parking_lot::Mutex;
+use rustls::CommonState;
 use tokio::sync::watch;
 
 use crate::io::connections::Connections;
@@ -40,6 +42,8 @@ const HTTP2_PROTOCOL_ERRORS: Family = Family::new(
     "lictor_sidecar_http2_protocol_errors_total",
     "HTTP/2 streams and connections of clients that were ended with a protocol error.",
 );
+const KEY_EXCHANGES: Family =
+    Family::new("lictor_sidecar_key_exchanges_total", "mTLS handshakes that succeeded, by key exchange group.");
 
 /// Counters for one direction (inbound or outbound), shared by its listeners.
 #[derive(Default)]
@@ -64,6 +68,7 @@ pub struct Counters {
     pub(crate) http2_protocol_errors: AtomicU64,
     /// mTLS handshakes that succeeded, and that failed.
     pub(crate) handshakes: [AtomicU64; 2],
+    key_exchanges: KeyExchanges,
     /// Bytes proxied.
     pub traffic: Traffic,
     /// The size of the address table. Outbound in transparent mode only, and otherwise 0.
@@ -164,9 +169,12 @@ impl Counters {
         self.edges.get(edge, &label)
     }
 
-    /// Counts the outcome of an mTLS handshake.
-    pub(crate) fn count_handshake(&self, has_succeeded: bool) {
-        count(&self.handshakes[usize::from(!has_succeeded)]);
+    /// Counts the outcome of an mTLS handshake. One that has failed has no `session`.
+    pub(crate) fn count_handshake(&self, session: Option<&CommonState>) {
+        count(&self.handshakes[usize::from(session.is_none())]);
+        if let Some(session) = session {
+            self.key_exchanges.count(session);
+        }
     }
 
     /// Reports the instances and pools of `upstream` for as long as it exists.
@@ -198,6 +206,11 @@ impl Counters {
         out.counter(CONNECTIONS_NOT_HTTP, &[("direction", direction)], value(&self.not_http));
         for (outcome, counter) in ["succeeded", "failed"].into_iter().zip(&self.handshakes) {
             out.counter(HANDSHAKES, &direction_and("outcome", outcome), value(counter));
+        }
+        for (group, handshakes) in GROUP_LABELS.into_iter().zip(self.key_exchanges.totals()) {
+            if handshakes > 0 {
+                out.counter(KEY_EXCHANGES, &direction_and("group", group), handshakes);
+            }
         }
         for (way, counter) in [("forth", &self.traffic.forth), ("back", &self.traffic.back)] {
             out.counter(BYTES, &direction_and("way", way), value(counter));

@@ -243,6 +243,7 @@ async fn connections_are_pooled_survive_idleness_and_expire() {
     let mut application = mesh.accept().await;
     respond(&mut application, &mut client).await;
     mesh.has_metric(r#"handshakes_total{direction="outbound",outcome="succeeded"} 1"#).await;
+    mesh.has_metric(r#"key_exchanges_total{direction="outbound",group="X25519MLKEM768"} 1"#).await;
     mesh.has_metric(
         r#"requests_total{direction="inbound",service="web",peer="api",code="200",grpc_status="",failure=""} 3"#,
     )

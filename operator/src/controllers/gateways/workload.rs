@@ -16,7 +16,7 @@ use lictor_types::{duration, namespaced};
 use serde_json::{Value, json};
 
 use crate::k8s::container::{
-    BINARY, IDENTITY_DIRECTORY, USER_ID, confined, document, identity_volume, login_variables, port,
+    BINARY, IDENTITY_DIRECTORY, USER_ID, confined, document, identity_volume, key_exchange_variable, login_variables, port,
 };
 use crate::k8s::json::typed;
 use crate::k8s::labels::{IDENTITY_VOLUME, INJECTED_BY};
@@ -81,6 +81,7 @@ pub(crate) struct Login {
     server_ca: String,
     image: String,
     pull_policy: Option<&'static str>,
+    post_quantum: Option<bool>,
 }
 
 /// A kind of object that a workload has, in the order in which to create them.
@@ -111,6 +112,7 @@ impl Login {
             server_ca: datacenter.status.as_ref()?.server_ca.clone()?,
             image: datacenter.spec.image.as_deref().unwrap_or(image).to_owned(),
             pull_policy: datacenter.spec.image_pull_policy.map(|policy| policy.as_str()),
+            post_quantum: datacenter.spec.post_quantum,
         })
     }
 }
@@ -363,6 +365,7 @@ impl Workload {
         config.wan_address.clone_from(&self.wan_address);
         let mut env = login_variables(server_ca);
         env.push(document(lictor_pod::CONFIG_VARIABLE, &config));
+        env.extend(key_exchange_variable(self.login.post_quantum));
         let mut ports = vec![port("lictor-health", HEALTH_PORT.into())];
         ports.extend((self.kind == GatewayKind::Terminating).then(|| port("lictor-mesh-0", TERMINATING_PORT.into())));
         let probe = |path: &str, period: u32, failures: u32| {

@@ -12,7 +12,7 @@ use lictor_redirect::RedirectConfig;
 use super::injection::Injection;
 use super::ports::http_variable;
 use super::probes::health_get;
-use crate::k8s::container::{BINARY, IDENTITY_DIRECTORY, confined, document, login_variables, port};
+use crate::k8s::container::{BINARY, IDENTITY_DIRECTORY, confined, document, key_exchange_variable, login_variables, port};
 use crate::k8s::labels::{HEALTH_PORT, IDENTITY_VOLUME, SIDECAR, inbound_ports};
 use crate::k8s::names::{Names, RPC_PORT};
 use crate::k8s::pod_spec::grace_seconds;
@@ -88,6 +88,7 @@ fn base(name: &str, injection: &Injection<'_>) -> Container {
 fn variables(injection: &Injection<'_>) -> Vec<EnvVar> {
     let mut variables = login_variables(injection.server_ca);
     variables.push(document(lictor_pod::CONFIG_VARIABLE, &injection.config));
+    variables.extend(key_exchange_variable(injection.datacenter.spec.post_quantum));
 
     if let Some(rules) = &injection.redirect {
         variables.push(document(lictor_redirect::CONFIG_VARIABLE, rules));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::config::{CONFIG_DIRECTORY, DATA_DIRECTORY, USER_CONFIG_DIRECTORY};
 use super::extra_config::Agents;
 use super::{NO_INJECTION, Object};
-use crate::k8s::container::{BINARY, USER_ID, confined, field};
+use crate::k8s::container::{BINARY, USER_ID, confined, field, key_exchange_variable};
 use crate::k8s::digest::digest;
 use crate::k8s::json::typed;
 use crate::k8s::names::{HTTP_PORT, HTTPS_PORT, Names, owned_metadata};
@@ -102,6 +102,7 @@ fn container(datacenter: &ConsulDatacenter, agents: &NodeAgents, default_image: 
     ];
     let mut env =
         vec![field("POD_NAME", "metadata.name"), field("POD_IP", "status.podIP"), field("HOST_IP", "status.hostIP")];
+    env.extend(key_exchange_variable(datacenter.spec.post_quantum));
     let mut mounts = vec![
         json!({ "name": "config", "mountPath": CONFIG_DIRECTORY, "readOnly": true }),
         json!({ "name": "data", "mountPath": DATA_DIRECTORY }),

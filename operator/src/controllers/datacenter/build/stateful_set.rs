@@ -30,7 +30,7 @@ use super::{Bootstrap, NO_INJECTION, Pods, agent_token_secret, needs_agent_token
 use crate::controllers::datacenter::fetch::Observed;
 use crate::controllers::datacenter::validate::ValidationError;
 use crate::k8s::cluster;
-use crate::k8s::container::{BINARY, USER_ID, confined, field, port};
+use crate::k8s::container::{BINARY, USER_ID, confined, field, key_exchange_variable, port};
 use crate::k8s::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, SERVERS_MAX, owned_metadata};
 use crate::settings::OperatorSettings;
 
@@ -204,6 +204,13 @@ fn spread(names: &Names, topology_key: &str) -> TopologySpreadConstraint {
 
 fn container(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: &Names) -> Container {
     let drain = LifecycleHandler { sleep: Some(SleepAction { seconds: DRAIN_SECONDS }), ..LifecycleHandler::default() };
+    let mut env = vec![
+        field("POD_NAME", "metadata.name"),
+        field("POD_NAMESPACE", "metadata.namespace"),
+        field("POD_IP", "status.podIP"),
+    ];
+    env.extend(key_exchange_variable(datacenter.spec.post_quantum));
+
     let mut container = Container {
         name: "server".to_owned(),
         image: Some(datacenter.spec.image.clone().unwrap_or_else(|| settings.image.clone())),
@@ -218,11 +225,7 @@ fn container(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: 
             "-advertise=$(POD_IP)".to_owned(),
             format!("-advertise-server-address=$(POD_NAME).{}:{RPC_PORT}", names.server_host()),
         ]),
-        env: Some(vec![
-            field("POD_NAME", "metadata.name"),
-            field("POD_NAMESPACE", "metadata.namespace"),
-            field("POD_IP", "status.podIP"),
-        ]),
+        env: Some(env),
         ports: Some(vec![port("server", RPC_PORT), port("https", HTTPS_PORT)]),
         startup_probe: Some(Probe { period_seconds: Some(2), failure_threshold: Some(60), ..listening() }),
         liveness_probe: Some(Probe { period_seconds: Some(10), failure_threshold: Some(6), ..listening() }),

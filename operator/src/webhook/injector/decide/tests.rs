@@ -308,3 +308,14 @@ fn acme_solver_gets_a_sidecar_only_by_its_own_request() {
     assert_eq!(solver().annotations(json!({ INJECT: null })).review().verdict, Verdict::Leave);
     assert!(!solver().admit().sidecar().is_null());
 }
+
+#[test]
+fn sidecar_gets_the_key_exchange_variable_only_if_post_quantum_is_off() {
+    for (setting, expected) in [(json!(null), None), (json!(true), None), (json!(false), Some("false"))] {
+        let admitted = Case::new().datacenter(json!({ "postQuantum": setting })).admit();
+        let mut variables = admitted.sidecar()["env"].as_array().unwrap().iter();
+
+        let variable = variables.find(|variable| variable["name"] == "LICTOR_POST_QUANTUM");
+        assert_eq!(variable.and_then(|variable| variable["value"].as_str()), expected);
+    }
+}
