@@ -23,7 +23,7 @@ async fn start(flags: &[&str]) -> Cluster {
     cluster
 }
 
-/// Runs `change` while every call to these upstreams succeeds. Each call needs a handshake.
+/// Runs `change` while every call to these upstreams succeeds. Each new certificate or root causes a handshake.
 async fn under_traffic(upstreams: &[(&Cluster, u16)], change: impl Future) {
     let mut addresses = Vec::new();
     for (cluster, port) in upstreams {

@@ -98,6 +98,13 @@ pub(crate) fn valid_until(chain: &[CertificateDer<'_>]) -> Result<SystemTime, Pe
     Ok(pki::validity_of(&certificate).1)
 }
 
+/// When the first of the certificates in `chain` expires, if all are readable.
+#[doc(hidden)]
+pub fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Option<SystemTime> {
+    // `None` is the least.
+    chain.chunks(1).map(|certificate| valid_until(certificate).ok()).min()?
+}
+
 /// The expiry of the first certificate of a chain, if it is readable.
 #[doc(hidden)]
 pub fn expiry_of(chain_pem: &str) -> Option<SystemTime> {

@@ -21,6 +21,7 @@ mod listener;
 mod mesh_ports;
 pub(crate) mod normalize;
 mod opening;
+mod reuse;
 mod screen;
 mod tap;
 mod terminating;

@@ -4,6 +4,7 @@ pub(crate) mod alpn;
 pub(crate) mod buffer;
 pub(crate) mod connections;
 pub mod copy;
+pub(crate) mod frames;
 pub(crate) mod holders;
 pub(crate) mod memory;
 pub mod socket;

@@ -32,6 +32,7 @@ mod provisional;
 mod recent;
 mod rejections;
 mod retry;
+mod reuse;
 mod route;
 mod selection;
 mod table;

@@ -17,6 +17,8 @@ mod rejections;
 #[cfg(test)]
 mod requests;
 #[cfg(test)]
+mod reuse;
+#[cfg(test)]
 mod sick_instances;
 #[cfg(test)]
 pub(crate) mod spans;

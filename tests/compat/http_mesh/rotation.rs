@@ -26,7 +26,7 @@ const CLIENT_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) async fn check(mesh: &Mesh) -> usize {
     let pair = Pair { mesh, caller: Kind::Lictor, service: Kind::Lictor };
     let (api, is_done, count) = (pair.to("api"), AtomicBool::new(false), AtomicUsize::new(0));
-    // Pooled connections need no certificate, so these TCP calls add handshakes throughout.
+    // Pooled HTTP connections need no certificate. These TCP calls make a handshake after each change on either side.
     let handshakes = async {
         while !is_done.load(Ordering::Relaxed) {
             let response = get(pair.to("db"), "/", "").await;

@@ -1,4 +1,4 @@
-//! Pooled HTTP connections to one address.
+//! Pooled connections to one address: those of HTTP, and the idle mTLS connections of TCP.
 //!
 //! An HTTP/1.1 connection has no task: the request that borrows it polls it, until the response is complete. HTTP/2
 //! connections are [shared](sharing).
@@ -18,6 +18,7 @@ mod http2;
 mod link;
 mod private;
 mod sharing;
+mod tcp;
 
 use std::borrow::Cow;
 use std::future::poll_fn;
@@ -50,6 +51,8 @@ use http2::Http2;
 pub(crate) use link::Link;
 pub(crate) use private::PrivatePools;
 use sharing::Fit;
+use tcp::IdleTcp;
+pub(crate) use tcp::TCP_IDLE;
 
 /// How often idle connections are checked.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,6 +91,8 @@ struct Connections {
     idle: Vec<(Instant, Box<Http1>)>,
     /// Each with the time of its last use.
     shared: Vec<(Instant, Http2)>,
+    /// Oldest first.
+    tcp: Vec<IdleTcp>,
     has_sweeper: bool,
     renewed: Option<Instant>,
     verified: Option<Instant>,
@@ -139,7 +144,7 @@ impl Pool {
         let busy = connections.shared.iter().filter(|(_, it)| it.streams() > 0).count();
         // Each HTTP/1.1 connection has a weak reference to the pool, and so has the sweeper.
         let lent = Arc::weak_count(self).saturating_sub(connections.idle.len() + usize::from(connections.has_sweeper));
-        [connections.idle.len() + connections.shared.len() - busy, busy + lent]
+        [connections.idle.len() + connections.tcp.len() + connections.shared.len() - busy, busy + lent]
     }
 
     /// A pooled connection, if there is one. `is_repeatable` says that the request survives a stale connection.
@@ -248,6 +253,7 @@ impl Pool {
         let mut connections = self.connections.lock();
         connections.idle.clear();
         connections.shared.clear();
+        connections.tcp.clear();
     }
 
     /// Makes the next requests use new connections, whose handshake a frozen server cannot complete. A server that is
@@ -333,7 +339,11 @@ impl Pool {
             is_first &= !stays;
             stays
         });
-        connections.has_sweeper = !connections.idle.is_empty() || !connections.shared.is_empty();
+
+        connections.tcp.retain_mut(|idle| !is_short && idle.is_alive(now));
+
+        connections.has_sweeper =
+            !connections.idle.is_empty() || !connections.shared.is_empty() || !connections.tcp.is_empty();
         connections.has_sweeper
     }
 }

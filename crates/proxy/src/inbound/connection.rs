@@ -42,7 +42,8 @@ const UNNAMED_PORT_CLOSED: &str =
 const PORT_REFUSED: &str = "the port is the proxy's, another service's, or not declared as a mesh port";
 
 impl Inbound {
-    /// Authenticates, authorizes and proxies one connection. `unauthenticated` counts it until its handshake ends.
+    /// Authenticates one mTLS connection, and authorizes and proxies each connection in it. `unauthenticated` counts it
+    /// until its handshake ends.
     ///
     /// Each step is boxed, so that a connection holds only the memory of the one that it is in.
     pub(crate) async fn proxy(
@@ -52,7 +53,7 @@ impl Inbound {
         shared: &Listener,
         unauthenticated: ConnectionGuard,
     ) {
-        let Some((mut accepted, permits)) = Box::pin(self.admit(opening, caller, shared)).await else { return };
+        let Some((mut accepted, mut permits)) = Box::pin(self.admit(opening, caller, shared)).await else { return };
         drop(unauthenticated);
 
         if accepted.is_tap {
@@ -62,26 +63,34 @@ impl Inbound {
         }
 
         self.intentions.peer = accepted.cluster.take();
-        let verdict = self.intentions.authorize(&accepted.peer);
-        // A clone, so that `self.intentions` still reports any change since the verdict.
-        let rules = self.intentions.clone().current().unwrap_or_default();
-        let is_audited = verdict == Ok(Access::Audited);
-        let is_http_service = accepted.port == Port::Main && rules.settings.protocol.is_http();
+        loop {
+            let verdict = self.intentions.authorize(&accepted.peer);
+            // A clone, so that `self.intentions` still reports any change since the verdict.
+            let rules = self.intentions.clone().current().unwrap_or_default();
+            let is_audited = verdict == Ok(Access::Audited);
+            let is_http_service = accepted.port == Port::Main && rules.settings.protocol.is_http();
 
-        let detected = tokio::select! {
-            biased;
-            () = self.ended() => return,
-            detected = Box::pin(self.detect(&mut accepted, caller, &rules, verdict, is_http_service)) => detected,
-        };
+            let detected = tokio::select! {
+                biased;
+                () = self.ended() => return,
+                detected = Box::pin(self.detect(&mut accepted, caller, &rules, verdict, is_http_service)) => detected,
+            };
+            let application = match detected {
+                Detected::Http => return Box::pin(self.serve_http(accepted, caller, rules, shared)).await,
+                Detected::Bytes(Some((application, ()))) => application,
+                // The failure is reported, and dropping the connection resets it.
+                Detected::Bytes(None) => return,
+            };
 
-        match detected {
-            Detected::Http => Box::pin(self.serve_http(accepted, caller, rules, shared)).await,
-            Detected::Bytes(Some((application, ()))) => {
-                drop(rules);
-                Box::pin(self.relay(accepted, application, caller, is_http_service, is_audited)).await;
+            drop(rules);
+            let is_clean = Box::pin(self.relay(&mut accepted, application, caller, is_http_service, is_audited)).await;
+            drop(permits);
+            if !is_clean || !accepted.stream.become_idle() {
+                return;
             }
-            // The failure is reported, and dropping the connection resets it.
-            Detected::Bytes(None) => {}
+
+            let Some(next) = Box::pin(self.admit_next(&mut accepted, shared)).await else { return };
+            permits = next;
         }
     }
 
@@ -194,16 +203,17 @@ impl Inbound {
         }
     }
 
-    /// Copies bytes until both sides have closed, the peer is denied, or the proxy ends its connections.
+    /// Copies bytes until both sides have closed, the peer is denied, or the proxy ends its connections. Returns whether
+    /// both have closed.
     async fn relay(
         &self,
-        accepted: Accepted,
+        accepted: &mut Accepted,
         mut application: Stream,
         caller: SocketAddr,
         is_http_service: bool,
         is_audited: bool,
-    ) {
-        let Accepted { mut stream, peer, port, .. } = accepted;
+    ) -> bool {
+        let Accepted { ref mut stream, ref peer, port, .. } = *accepted;
         let mut intentions = self.intentions.clone();
         let began = Instant::now();
 
@@ -211,7 +221,7 @@ impl Inbound {
         if is_http_service {
             count(&self.counters.not_http);
         }
-        let mut connection = self.edge(&peer).open_tcp(Some(caller));
+        let mut connection = self.edge(peer).open_tcp(Some(caller));
         if is_audited {
             connection.mark_audited();
         }
@@ -224,24 +234,24 @@ impl Inbound {
         let mut is_denied = false;
         let cut = async {
             tokio::select! {
-                reason = intentions.until_denied(&peer, opaque) => {
+                reason = intentions.until_denied(peer, opaque) => {
                     is_denied = true;
                     tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that is now denied");
-                    self.call(caller, Some(&peer), port).record(FailureCause::Denied, &reason);
+                    self.call(caller, Some(peer), port).record(FailureCause::Denied, &reason);
                 }
                 () = self.ended() => {}
             }
         };
 
         // An HTTP application would trust a certificate header in these bytes, which no proxy has checked.
-        let mut screened = Screened::new(&mut stream, is_http_service);
+        let mut screened = Screened::new(stream, is_http_service);
         let (end, (received, sent)) =
             connection.copy_counted((&mut screened, &mut application), &self.counters.traffic, None, cut).await;
 
         if let Some(reason) = screened.denial() {
             is_denied = true;
             tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that could forge its identity");
-            self.call(caller, Some(&peer), port).record(FailureCause::Denied, &reason);
+            self.call(caller, Some(peer), port).record(FailureCause::Denied, &reason);
         }
         if is_denied {
             count(&self.counters.denied);
@@ -249,6 +259,7 @@ impl Inbound {
         }
 
         // Only a clean end is passed on as one. Everything else resets both sides.
+        let is_clean = matches!(end, End::Finished);
         match end {
             End::Finished => socket::end_on_drop(stream.socket()),
             End::Broken(error) => {
@@ -264,9 +275,10 @@ impl Inbound {
         if let Some(log) = intentions.current().and_then(|rules| rules.access_log.clone()) {
             let address = self.application_name(self.number(port));
             let outcome = Outcome::of_bytes(received, sent, Application::names(address));
-            let client = self.client(&stream, caller, peer);
+            let client = self.client(stream, caller, peer.clone());
             log.write(&outcome.record(&client, None, began.elapsed()));
         }
+        is_clean
     }
 
     async fn serve_http(&self, accepted: Accepted, caller: SocketAddr, rules: Arc<Rules>, shared: &Listener) {

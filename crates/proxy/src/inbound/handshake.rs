@@ -24,7 +24,7 @@ use super::listener::{Inbound, Listener};
 use super::mesh_ports::Port;
 use super::opening::Opening;
 use crate::http::message::Hop;
-use crate::io::alpn::{named_port, port_protocol, scarce_protocol};
+use crate::io::alpn::{is_reuse, named_port, port_protocol, reuse_protocol, scarce_protocol};
 use crate::io::connections::ConnectionGuard;
 use crate::io::memory;
 use crate::io::stream::{Stream, TLS_BUFFER};
@@ -91,7 +91,7 @@ impl Inbound {
         }
     }
 
-    fn permits(&self, shared: &Listener, rules: &Rules) -> Option<Permits> {
+    pub(super) fn permits(&self, shared: &Listener, rules: &Rules) -> Option<Permits> {
         let is_service_full = rules.settings.max_connections.is_some_and(|limit| shared.open.open() >= limit as usize);
         if is_service_full || !memory::has_room() {
             return None;
@@ -163,10 +163,10 @@ impl Inbound {
 
         // ALPN names another port than the main one, or a tap session. A peered cluster may use neither.
         let requested_port = start.client_hello().alpn().and_then(|mut offered| offered.find_map(named_port));
-        let port = match requested_port.filter(|number| *number != self.main_port) {
+        let port = match requested_port {
             None => Port::Main,
-            Some(number) if cluster.is_some() || exposed::has_port(rules, number) => Port::Refused(number),
-            Some(number) => self.ports.classify(number).await,
+            Some(number) if cluster.is_some() && number != self.main_port => Port::Refused(number),
+            Some(number) => self.classify(number, rules).await,
         };
         let is_tap = cluster.is_none() && is_offered(&start.client_hello(), tap::ALPN);
 
@@ -176,8 +176,13 @@ impl Inbound {
             return Ok(None);
         }
 
+        let reuse = reuse_protocol(requested_port);
+        let is_framed =
+            !is_tap && cluster.is_none() && self.allows_reuse(port, rules) && is_offered(&start.client_hello(), &reuse);
+
         let alpn = match requested_port {
             _ if is_tap => Some(tap::ALPN.to_vec()),
+            _ if is_framed => Some(reuse),
             // Without this agreement the caller sends nothing.
             Some(number) if !matches!(port, Port::Refused(_)) => Some(port_protocol(number)),
             _ => http_protocol(&start.client_hello(), rules.settings.protocol),
@@ -190,7 +195,10 @@ impl Inbound {
         }
 
         let limit_buffer = |session: &mut rustls::ServerConnection| session.set_buffer_limit(Some(TLS_BUFFER));
-        let stream = Stream::from(TlsStream::Server(start.into_stream_with(config, limit_buffer).await?));
+        let mut stream = Stream::from(TlsStream::Server(start.into_stream_with(config, limit_buffer).await?));
+        if stream.alpn_protocol().is_some_and(is_reuse) {
+            stream.start_frames(&own, self.tls.clock().now());
+        }
 
         // Our own mesh gateway names the real caller in each request.
         let peer = if cluster.is_some() && is_own_gateway(&own, stream.peer_certificates()) {
@@ -200,6 +208,16 @@ impl Inbound {
         };
 
         Ok(Some(Accepted { stream, own, peer, cluster, port, is_tap }))
+    }
+
+    pub(super) async fn classify(&self, number: u16, rules: &Rules) -> Port {
+        if number == self.main_port {
+            Port::Main
+        } else if exposed::has_port(rules, number) {
+            Port::Refused(number)
+        } else {
+            self.ports.classify(number).await
+        }
     }
 
     /// The TLS configuration that verifies callers from the peered `cluster`, or else from our own mesh.
@@ -213,7 +231,7 @@ impl Inbound {
     }
 
     /// Whether the application is known not to listen on `port`. Only declared TCP ports are probed.
-    fn is_closed(&self, port: Port) -> bool {
+    pub(super) fn is_closed(&self, port: Port) -> bool {
         let number = self.number(port);
         let is_probed = matches!(port, Port::Main | Port::Named(_)) && self.application.socket(number).is_none();
 

@@ -19,11 +19,11 @@ use tokio::sync::watch;
 use super::addresses::ApplicationAddresses;
 use super::application::Application;
 use super::drain::{Drain, Phase};
-use super::exposed;
 use super::intention::Intentions;
 use super::mesh_ports::MeshPorts;
 use super::opening::Opening;
 use super::terminating::External;
+use super::{exposed, reuse};
 use crate::io::connections::Connections;
 use crate::io::wind_down::Stage;
 use crate::settings::ProxyDeps;
@@ -80,6 +80,8 @@ pub(crate) struct Listener {
     pub(super) application: Arc<Application>,
     /// Counts the service's connections for `MaxInboundConnections`.
     pub(super) open: Connections,
+    /// Counts the mTLS connections that wait for a further TCP connection.
+    pub(super) idle: Connections,
 }
 
 impl Acceptor {
@@ -190,7 +192,11 @@ impl Inbound {
 
     pub(crate) fn listener(&self) -> Listener {
         let application = Application::at(self, self.main_port, &self.tasks);
-        Listener { application, open: Connections::limited_to(usize::MAX) }
+        Listener {
+            application,
+            open: Connections::limited_to(usize::MAX),
+            idle: Connections::limited_to(reuse::MAX_IDLE),
+        }
     }
 
     /// The application's address at `port`, for logs.

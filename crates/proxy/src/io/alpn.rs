@@ -3,9 +3,12 @@
 //! - A caller names a port of a service by `lictor-port/<number>`.
 //! - An HTTP/2 caller also offers its protocol with the suffix `+scarce`. A service's proxy selects that one to report
 //!   that it can spare no connections for keeping clients apart.
+//! - A TCP caller also offers `lictor-tcp+reuse`, or its port's protocol with that suffix, for [frames](super::frames).
 
 const PROTOCOL_PREFIX: &str = "lictor-port/";
 const SCARCE_SUFFIX: &[u8] = b"+scarce";
+const MAIN_PORT_PROTOCOL: &[u8] = b"lictor-tcp";
+const REUSE_SUFFIX: &[u8] = b"+reuse";
 
 /// The ALPN protocol that names `port`.
 pub(crate) fn port_protocol(port: u16) -> Vec<u8> {
@@ -24,4 +27,15 @@ pub(crate) fn scarce_protocol(protocol: &[u8]) -> Vec<u8> {
 
 pub(crate) fn is_scarce(protocol: &[u8]) -> bool {
     protocol.ends_with(SCARCE_SUFFIX)
+}
+
+/// The protocol for one TCP connection after another to `port`, or else to the main port.
+pub(crate) fn reuse_protocol(port: Option<u16>) -> Vec<u8> {
+    let mut protocol = port.map_or_else(|| MAIN_PORT_PROTOCOL.to_vec(), port_protocol);
+    protocol.extend(REUSE_SUFFIX);
+    protocol
+}
+
+pub(crate) fn is_reuse(protocol: &[u8]) -> bool {
+    protocol.ends_with(REUSE_SUFFIX)
 }

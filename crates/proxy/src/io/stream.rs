@@ -2,10 +2,12 @@
 //!
 //! One type means that the codecs and the copy loop are compiled once.
 
+mod reusable;
+
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
@@ -15,6 +17,7 @@ use tokio_rustls::{TlsStream, client};
 use crate::io::buffer::Buffer;
 use crate::io::memory::{self, Pressure};
 use crate::io::socket_budget::SocketShare;
+use reusable::Framing;
 
 /// A read of this size counts as bulk data for the memory guard.
 const BULK: usize = 4 * 1024;
@@ -48,6 +51,8 @@ struct Tls {
     error: Option<io::Error>,
     /// Whether a large record has grown rustls's buffer. Only a read that finds nothing shrinks it again.
     has_grown: bool,
+    /// Set if the handshake has agreed to reuse.
+    framing: Option<Box<Framing>>,
 }
 
 /// A socket beneath rustls, which would otherwise make a system call for every 4 KiB.
@@ -64,7 +69,7 @@ impl From<TcpStream> for Stream {
 
 impl From<TlsStream<ReadAhead>> for Stream {
     fn from(stream: TlsStream<ReadAhead>) -> Self {
-        Self::new(Kind::Tls(Box::new(Tls { stream, error: None, has_grown: false })))
+        Self::new(Kind::Tls(Box::new(Tls { stream, error: None, has_grown: false, framing: None })))
     }
 }
 
@@ -171,6 +176,11 @@ impl Stream {
         Poll::Ready(Ok(has_more))
     }
 
+    /// Whether the peer has neither closed the connection nor sent anything.
+    pub(crate) fn is_quiet(&mut self) -> bool {
+        self.poll_peek_more(&mut Context::from_waker(Waker::noop())).is_pending()
+    }
+
     /// Puts back bytes that were read but not used.
     pub(crate) fn unread(&mut self, bytes: &[u8]) {
         self.peeked = [bytes, &self.peeked].concat().into();
@@ -179,7 +189,7 @@ impl Stream {
     fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
         match &mut self.transport.kind {
             Kind::Plain(socket) => Pin::new(socket),
-            Kind::Tls(tls) => Pin::new(&mut tls.stream),
+            Kind::Tls(tls) => Pin::new(&mut **tls),
             Kind::Nested(tls) => Pin::new(&mut **tls),
         }
     }
@@ -237,7 +247,9 @@ impl Tls {
     fn is_idle(&self, cx: &mut Context<'_>) -> bool {
         let (beneath, session) = self.stream.get_ref();
         let is_empty = self.error.is_none() && !self.has_grown && session.wants_read() && beneath.buffer.is_none();
-        is_empty && beneath.socket.poll_read_ready(cx).is_pending()
+        let has_work = self.framing.as_ref().is_some_and(|framing| framing.has_work());
+
+        is_empty && !has_work && beneath.socket.poll_read_ready(cx).is_pending()
     }
 }
 
@@ -284,11 +296,15 @@ impl AsyncRead for Tls {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.error.take().map_or(Ok(()), Err)?;
+        if this.framing.is_some() {
+            return this.poll_read_frames(cx, space);
+        }
+
         let before = space.filled().len();
         while space.remaining() > 0 {
             let has_read = space.filled().len() > before;
             let is_idle = this.is_idle(cx);
-            let Self { stream, error, has_grown } = this;
+            let Self { stream, error, has_grown, .. } = this;
             match if is_idle { Poll::Pending } else { Pin::new(&mut *stream).poll_fill_buf(cx) } {
                 Poll::Ready(Ok([])) => break,
                 Poll::Ready(Ok(bytes)) => {
@@ -328,7 +344,7 @@ impl AsyncWrite for Stream {
 
         match &mut transport.kind {
             Kind::Plain(socket) => poll_send(socket, cx, parts),
-            Kind::Tls(tls) => Pin::new(&mut tls.stream).poll_write_vectored(cx, parts),
+            Kind::Tls(tls) => Pin::new(&mut **tls).poll_write_vectored(cx, parts),
             Kind::Nested(tls) => Pin::new(&mut **tls).poll_write_vectored(cx, parts),
         }
     }

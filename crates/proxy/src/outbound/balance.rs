@@ -58,6 +58,8 @@ pub struct Endpoint {
     waiting: AtomicUsize,
     health: Mutex<Health>,
     pool: OnceLock<Arc<Pool>>,
+    /// Cleared when a handshake has failed for that offer.
+    is_offered_reuse: AtomicBool,
 }
 
 #[derive(Default)]
@@ -173,6 +175,7 @@ impl Endpoint {
             waiting: AtomicUsize::new(0),
             health: Mutex::default(),
             pool: OnceLock::new(),
+            is_offered_reuse: AtomicBool::new(true),
         }
     }
 
@@ -195,10 +198,18 @@ impl Endpoint {
         &self.address
     }
 
-    /// Its HTTP connections.
+    /// Its pooled connections.
     pub(crate) fn pool(&self) -> &Arc<Pool> {
         // The sidecar of a route table's endpoint may relay bytes, and then the application's own timeout applies.
         self.pool.get_or_init(|| Pool::new(if self.access.is_some() { APPLICATION_IDLE } else { MESH_IDLE }))
+    }
+
+    pub(super) fn is_offered_reuse(&self) -> bool {
+        self.is_offered_reuse.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn stop_offering_reuse(&self) {
+        self.is_offered_reuse.store(false, Ordering::Relaxed);
     }
 
     /// Suspends the endpoint after a failed connection attempt.

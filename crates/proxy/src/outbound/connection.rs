@@ -164,7 +164,7 @@ impl OutboundConnection {
         turn: Option<&Turn>,
         cut: impl Future<Output = ()>,
     ) {
-        let Connected { load, permit: _permit, target, edge } = connected;
+        let Connected { load, permit: _permit, target, edge, port } = connected;
         count(&self.dialer.counters.carried);
 
         let cut = async {
@@ -173,7 +173,10 @@ impl OutboundConnection {
                 () = cut => {}
             }
         };
-        let (received, sent) = self.dialer.relay(&mut caller.stream, &mut instance, edge, turn, cut).await;
+        let (is_clean, (received, sent)) = self.dialer.relay(&mut caller.stream, &mut instance, edge, turn, cut).await;
+        if is_clean {
+            self.dialer.recycle(instance, received, load.endpoint(), port);
+        }
 
         if let Some(log) = &self.upstream.plan().access_log {
             let outcome = Outcome::of_bytes(received, sent, (target, load.endpoint().address().into()));
@@ -197,7 +200,10 @@ impl OutboundConnection {
             let name = rule.draw(&*self.dialer.rng).and_then(|split| rule.splits[split].backend.as_deref());
 
             let destination = self.destination(&plan, name.ok_or(ConnectError::NoInstance)?).await;
-            self.connector().connect_bytes(&destination.ok_or(ConnectError::NoInstance)?).await
+            let may_reuse = plan.reuses_connections && self.transit.is_none();
+            Connector { may_reuse, ..self.connector() }
+                .connect_bytes(&destination.ok_or(ConnectError::NoInstance)?)
+                .await
         };
 
         let error = match connecting.await {
@@ -217,7 +223,7 @@ impl OutboundConnection {
             _ => None,
         };
 
-        Connector { dialer: &self.dialer, port: self.port, affinity: self.affinity.as_deref(), client_hello }
+        Connector { port: self.port, affinity: self.affinity.as_deref(), client_hello, ..Connector::new(&self.dialer) }
     }
 
     /// The backend `name`, after waiting for it to have an instance if this connection does.

@@ -26,6 +26,8 @@ pub(super) struct Connector<'a> {
     pub(super) affinity: Option<&'a Affinity>,
     /// The caller's ClientHello, if it does the handshake itself through a mesh gateway.
     pub(super) client_hello: Option<&'a [u8]>,
+    /// Whether the call is a TCP connection that may [reuse](super::reuse) an mTLS connection.
+    pub(super) may_reuse: bool,
 }
 
 /// A backend, and the addresses that a connection is confined to.
@@ -54,6 +56,8 @@ pub(crate) struct Connected {
     /// The name of the instance's target.
     pub(crate) target: Arc<str>,
     pub(crate) edge: Arc<EdgeMetrics>,
+    /// See [`Connector::port`].
+    pub(crate) port: Option<u16>,
 }
 
 /// A connection attempt.
@@ -62,7 +66,7 @@ pub(crate) type Dial<'a, T> = Boxed<'a, io::Result<T>>;
 impl<'a> Connector<'a> {
     /// For a call without a port or a session of its own.
     pub(super) fn new(dialer: &'a Dialer) -> Self {
-        Self { dialer, port: None, affinity: None, client_hello: None }
+        Self { dialer, port: None, affinity: None, client_hello: None, may_reuse: false }
     }
 
     /// The constraints on every choice of an endpoint of `destination`. Also probes those that are newly unheard.
@@ -86,7 +90,7 @@ impl<'a> Connector<'a> {
         }
 
         let edge = Arc::clone(self.edge_to(target, load.endpoint()));
-        Ok((stream, Connected { load, permit, target: Arc::clone(&target.name), edge }))
+        Ok((stream, Connected { load, permit, target: Arc::clone(&target.name), edge, port: self.port }))
     }
 
     /// Connects to `first`, or to an endpoint that `pick` allows, and to others if that fails or is slow. `establish`
@@ -126,6 +130,13 @@ impl<'a> Connector<'a> {
             }
             Attempt::Ok(established)
         };
+        let overtaken = |endpoint: &Arc<Endpoint>| {
+            // If a firewall has lost one idle connection, each of the others would delay a call too.
+            if self.may_reuse {
+                endpoint.pool().clear_tcp();
+            }
+            probe(endpoint, Silence::Slow);
+        };
         let pacing = if pick.has_affinity() { Pacing::Sequential } else { Pacing::Hedged };
         // The endpoints of the targets that have failed.
         let mut failed = pick.excluded.to_vec();
@@ -138,7 +149,7 @@ impl<'a> Connector<'a> {
                     std::ptr::eq(of, target).then(|| Arc::clone(endpoint))
                 })
             };
-            let error = match hedge(pacing, in_target, attempt, |endpoint| probe(endpoint, Silence::Slow)).await {
+            let error = match hedge(pacing, in_target, attempt, overtaken).await {
                 Err(error @ ConnectError::Unreachable { .. }) => error,
                 result => return result,
             };
@@ -149,7 +160,7 @@ impl<'a> Connector<'a> {
 
     fn dial(
         self,
-        target: &Target,
+        target: &'a Target,
         endpoint: Arc<Endpoint>,
         alpn: Option<&'static [u8]>,
         limit: Duration,
@@ -162,6 +173,9 @@ impl<'a> Connector<'a> {
             return Ok(Box::pin(async move {
                 Ok(dialer.send_hello(endpoint.address(), client_hello, limit).await?.into())
             }));
+        }
+        if self.may_reuse && endpoint.is_offered_reuse() && dialer.is_in_own_datacenter(&target.id) {
+            return dialer.reuse_or_dial(&target.id, endpoint, self.port, limit);
         }
         let hello = dialer.hello_to(&target.id, self.port, alpn)?;
         Ok(Box::pin(async move { dialer.dial(endpoint.address(), hello, limit).await }))

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_identity::tls::peering::PeerTrust;
-use lictor_identity::{Credentials, PeerError, SpiffeId, Tls, mesh_server_name, peer_spiffe_id};
+use lictor_identity::{Credential, Credentials, PeerError, SpiffeId, Tls, mesh_server_name, peer_spiffe_id};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Resolver, Rng, Tasks};
@@ -34,7 +34,7 @@ use crate::head::Head;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::message;
 use crate::http::message::Hop;
-use crate::io::alpn::{port_protocol, scarce_protocol};
+use crate::io::alpn::{is_reuse, port_protocol, reuse_protocol, scarce_protocol};
 use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::copy::{End, Turn};
 use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
@@ -117,6 +117,8 @@ pub struct Dialer {
     pub locality: Option<Arc<Locality>>,
     /// Limit shared by all upstreams.
     pub(crate) connections: Connections,
+    /// Limits the mTLS connections that wait for a further TCP connection.
+    pub(crate) idle: Connections,
     /// The outbound counters.
     pub counters: Arc<Counters>,
     /// Owns the tasks of connections.
@@ -139,6 +141,14 @@ pub(crate) struct Hello {
     name: ServerName<'static>,
     /// The port that the instance must agree to deliver to, instead of its main one.
     port: Option<u16>,
+    own: Arc<Credential>,
+}
+
+impl Hello {
+    pub(super) fn offering_reuse(mut self) -> Self {
+        Arc::make_mut(&mut self.config).alpn_protocols.insert(0, reuse_protocol(self.port));
+        self
+    }
 }
 
 impl Dialer {
@@ -151,6 +161,7 @@ impl Dialer {
             rng: Arc::clone(&deps.rng),
             locality: None,
             connections: metrics.outbound.connections.clone(),
+            idle: metrics.idle_outbound.clone(),
             counters: Arc::clone(&metrics.outbound.counters),
             tasks,
             rejections: Arc::default(),
@@ -226,7 +237,8 @@ impl Dialer {
         exchange
     }
 
-    /// Copies bytes until both sides have closed or `cut` completes. Returns the bytes carried forth and back.
+    /// Copies bytes until both sides have closed or `cut` completes. Returns whether both have closed, and the bytes
+    /// carried forth and back.
     pub(crate) async fn relay(
         &self,
         application: &mut Stream,
@@ -234,9 +246,11 @@ impl Dialer {
         edge: Arc<EdgeMetrics>,
         turn: Option<&Turn>,
         cut: impl Future<Output = ()>,
-    ) -> (u64, u64) {
+    ) -> (bool, (u64, u64)) {
         let mut connection = Arc::clone(&edge).open_tcp(remote.socket().peer_addr().ok());
         let (end, bytes) = connection.copy_counted((application, remote), &self.counters.traffic, turn, cut).await;
+        let is_clean = matches!(end, End::Finished);
+
         match end {
             End::Finished => socket::end_on_drop(application.socket()),
             End::Broken(error) => {
@@ -252,7 +266,7 @@ impl Dialer {
             }
             End::Cancelled => socket::reset_on_drop(remote.socket()),
         }
-        bytes
+        (is_clean, bytes)
     }
 
     /// Logs a connection that a destination's proxy has reset before any response.
@@ -364,7 +378,7 @@ impl Dialer {
             Arc::make_mut(&mut config).alpn_protocols = std::iter::once(protocol).chain(scarce).collect();
         }
         let name = ServerName::try_from(target.sni.clone()).or_else(|_| mesh_server_name(&expected))?;
-        Ok(Hello { config, name, port })
+        Ok(Hello { config, name, port, own: credential })
     }
 
     /// Succeeds if `address` responds to a ClientHello. Abandons the handshake.
@@ -418,7 +432,13 @@ impl Dialer {
                 Err(PortRefusal::NotAgreed(port).into())
             }
             (Err(error), Some(port)) if is_reset(&error) => Err(PortRefusal::Reset(port).into()),
-            (stream, _) => Ok(TlsStream::Client(stream?).into()),
+            (stream, _) => {
+                let mut stream = Stream::from(TlsStream::Client(stream?));
+                if stream.alpn_protocol().is_some_and(is_reuse) {
+                    stream.start_frames(&hello.own, self.tls.clock().now());
+                }
+                Ok(stream)
+            }
         }
     }
 }

@@ -50,6 +50,8 @@ pub(crate) struct CompiledPlan {
     pub(crate) needs_http: bool,
     /// Whether all traffic goes to all instances of the service itself.
     pub(crate) is_direct: bool,
+    /// Whether TCP connections [reuse](super::reuse) mTLS connections.
+    pub(super) reuses_connections: bool,
     /// Its last rule matches every request.
     pub(super) router: Arc<Index>,
     pub(crate) backends: BTreeMap<String, Arc<Backend>>,
@@ -153,7 +155,9 @@ impl Upstream {
     /// Proxies TCP to `instances`.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn update(&self, instances: &[lictor_types::CheckServiceNode]) {
-        self.apply(UpstreamPlan::direct(self.service.as_str(), &self.datacenter, instances));
+        let mut extension = PlanExtension::default();
+        extension.reuses_connections = true;
+        self.apply_extended(UpstreamPlan::direct(self.service.as_str(), &self.datacenter, instances), &extension);
     }
 
     /// Applies the plans for `upstream` of `proxy` until cancelled.
@@ -253,6 +257,7 @@ impl CompiledPlan {
             protocol,
             needs_http,
             is_direct: !needs_http && backends.values().flat_map(|it| &it.targets).all(is_own),
+            reuses_connections: extension.reuses_connections,
             router: if routes == before.planned_routes {
                 Arc::clone(&before.router)
             } else {

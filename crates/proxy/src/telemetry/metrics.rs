@@ -27,6 +27,8 @@ use crate::telemetry::{RecentFailures, access_log};
 use edges::{EdgeMetrics, Edges};
 use targets::{ReportTargets, TargetGauges};
 
+const MAX_IDLE_OUTBOUND: usize = 256;
+
 const ACCESS_LOG_DROPPED: Family =
     Family::new("lictor_sidecar_access_log_dropped_total", "Access log lines that were dropped.");
 const ADDRESS_TABLE_ROWS: Family = Family::new("lictor_sidecar_address_table_rows", "Addresses in the address table.");
@@ -93,6 +95,8 @@ pub struct Metrics {
     pub inbound: DirectionMetrics,
     /// Traffic from the application.
     pub outbound: DirectionMetrics,
+    /// The mTLS connections that wait for the application's next TCP connection, and their limit.
+    pub(crate) idle_outbound: Connections,
 }
 
 /// The metrics of one direction.
@@ -120,7 +124,11 @@ impl Metrics {
                 Counters { edges: Edges::with(Arc::clone(&tap)), tracer: Arc::clone(&tracer), ..Counters::default() };
             DirectionMetrics { counters: Arc::new(counters), connections: Connections::limited_to(limit) }
         };
-        Self { inbound: direction(inbound_limit), outbound: direction(outbound_limit) }
+        Self {
+            inbound: direction(inbound_limit),
+            outbound: direction(outbound_limit),
+            idle_outbound: Connections::limited_to(MAX_IDLE_OUTBOUND),
+        }
     }
 
     /// What has happened on each edge since the last call. Empty without traffic.

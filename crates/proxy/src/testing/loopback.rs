@@ -46,6 +46,12 @@ impl Application {
         Self { address, taken }
     }
 
+    /// A server that the test runs itself.
+    #[cfg(test)]
+    pub(crate) fn at(address: SocketAddr) -> Self {
+        Self { address, taken: Arc::default() }
+    }
+
     pub fn taken(&self) -> usize {
         self.taken.load(Ordering::SeqCst)
     }
@@ -145,6 +151,7 @@ impl Caller {
             locality: None,
             rng: Arc::new(SeededRng::new(5)),
             connections: Connections::limited_to(outbound::MAX_CONNECTIONS),
+            idle: Connections::limited_to(10),
             counters: Arc::default(),
             tasks: tasks.clone(),
             rejections: Arc::default(),

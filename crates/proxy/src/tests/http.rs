@@ -69,6 +69,7 @@ impl Mesh {
     pub(super) async fn start(protocol: Protocol, instances: usize) -> Self {
         let (ca, tasks, (listener, local)) = (mesh_ca(), Tasks::new(), listen().await);
         let dialer = Dialer {
+            idle: crate::io::Connections::limited_to(10),
             tls: Tls::new(Arc::new(SystemClock)),
             credentials: credentials(&ca, "api"),
             resolver: Resolver::from_system(),
@@ -172,7 +173,7 @@ impl Mesh {
     pub(super) fn metrics(&self) -> String {
         let (Inbound { counters, connections, .. }, dialer) = (self.webs[0].inbound.clone(), self.dialer.clone());
         let outbound = DirectionMetrics { counters: dialer.counters, connections: dialer.connections };
-        Metrics { inbound: DirectionMetrics { counters, connections }, outbound }.render()
+        Metrics { inbound: DirectionMetrics { counters, connections }, outbound, ..Metrics::new(0, 0) }.render()
     }
 
     pub(super) async fn has_metric(&self, sample: &str) {

@@ -16,7 +16,8 @@ use lictor_types::{duration, namespaced};
 use serde_json::{Value, json};
 
 use crate::k8s::container::{
-    BINARY, IDENTITY_DIRECTORY, USER_ID, confined, document, identity_volume, key_exchange_variable, login_variables, port,
+    BINARY, IDENTITY_DIRECTORY, USER_ID, confined, document, identity_volume, key_exchange_variable, login_variables,
+    port,
 };
 use crate::k8s::json::typed;
 use crate::k8s::labels::{IDENTITY_VOLUME, INJECTED_BY};

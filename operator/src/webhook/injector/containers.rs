@@ -12,7 +12,9 @@ use lictor_redirect::RedirectConfig;
 use super::injection::Injection;
 use super::ports::http_variable;
 use super::probes::health_get;
-use crate::k8s::container::{BINARY, IDENTITY_DIRECTORY, confined, document, key_exchange_variable, login_variables, port};
+use crate::k8s::container::{
+    BINARY, IDENTITY_DIRECTORY, confined, document, key_exchange_variable, login_variables, port,
+};
 use crate::k8s::labels::{HEALTH_PORT, IDENTITY_VOLUME, SIDECAR, inbound_ports};
 use crate::k8s::names::{Names, RPC_PORT};
 use crate::k8s::pod_spec::grace_seconds;

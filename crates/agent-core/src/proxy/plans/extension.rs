@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use lictor_peering::mesh::PeerTargets;
 use lictor_proxy_config::{Settings, UpstreamPlan};
+use lictor_types::NodeService;
 use lictor_types::discovery_chain::{ChainStep, CompiledChain};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,14 @@ pub struct PlanExtension {
     pub peers: PeerTargets,
     /// The backends without a load balancing policy. The plan itself says round robin for them.
     pub adaptive_backends: BTreeSet<String>,
+    /// See [`reuses_connections`]. An older agent does not read that setting, and so leaves this off.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reuses_connections: bool,
+}
+
+/// Whether the TCP connections of this proxy, a merged registration, reuse idle mTLS connections.
+pub(super) fn reuses_connections(proxy: &NodeService) -> bool {
+    !Settings::of(&proxy.proxy.config).truth("disable_connection_reuse")
 }
 
 /// The names of the backends whose resolvers set no policy.

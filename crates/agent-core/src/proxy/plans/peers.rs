@@ -9,7 +9,7 @@ use lictor_types::discovery_chain::CompiledChain;
 use lictor_types::service::Upstream;
 use tokio::sync::watch;
 
-use super::extension::{PlanExtension, adaptive_backends};
+use super::extension::{PlanExtension, adaptive_backends, reuses_connections};
 use crate::proxy::state::ProxyState;
 use crate::proxy::subscription::{Subscription, WatchSpec, WatchSpecs};
 
@@ -71,7 +71,7 @@ pub(super) fn direct_plan(
 
     let adaptive_backends = plan.backends.keys().cloned().collect();
     let (plan, peers) = with_gateways(state, plan);
-    Some((plan, PlanExtension { peers, adaptive_backends }))
+    Some((plan, PlanExtension { peers, adaptive_backends, reuses_connections: false }))
 }
 
 /// The plan of a discovery chain, whose redirects and failovers may lead to peers.
@@ -86,7 +86,8 @@ pub(super) fn chain_plan(
     }
 
     let (plan, peers) = with_gateways(state, UpstreamPlan::of(proxy, here, &snapshot));
-    (plan, PlanExtension { peers, adaptive_backends: adaptive_backends(&snapshot.chain) })
+    let adaptive_backends = adaptive_backends(&snapshot.chain);
+    (plan, PlanExtension { peers, adaptive_backends, reuses_connections: reuses_connections(proxy) })
 }
 
 fn with_gateways(state: &ProxyState, mut plan: UpstreamPlan) -> (UpstreamPlan, PeerTargets) {

@@ -82,7 +82,7 @@ impl Link {
 
     /// Whether the peer has neither closed the connection nor sent anything.
     pub(super) fn is_quiet(&self) -> bool {
-        self.0.lock().stream.poll_peek_more(&mut Context::from_waker(Waker::noop())).is_pending()
+        self.0.lock().stream.is_quiet()
     }
 
     /// Best effort: without TLS's close_notify, the peer takes the close for an error.

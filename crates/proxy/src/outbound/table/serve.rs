@@ -73,10 +73,14 @@ impl RouteTable {
             let (began, server_name) = (Instant::now(), client.server_name.as_deref());
             let routing = self.route(listener, None, &client, |hosts| hosts.for_connection(server_name));
             let mut outcome = match self.connect(&routing, &client).await {
-                Ok((mut remote, Connected { load, permit: _permit, target, edge })) => {
+                Ok((mut remote, Connected { load, permit: _permit, target, edge, port })) => {
                     let counters = &self.dialer().counters;
                     count(if load.endpoint().is_in_mesh() { &counters.carried } else { &counters.plaintext });
-                    let (received, sent) = self.dialer().relay(&mut stream, &mut remote, edge, None, pending()).await;
+                    let (is_clean, (received, sent)) =
+                        self.dialer().relay(&mut stream, &mut remote, edge, None, pending()).await;
+                    if is_clean {
+                        self.dialer().recycle(remote, received, load.endpoint(), port);
+                    }
                     Outcome::of_bytes(received, sent, (target, Arc::clone(load.endpoint().shared_address())))
                 }
                 Err(failure) => {
