@@ -14,6 +14,8 @@ mod registration;
 mod traffic;
 
 pub use definition::REVISION_ANNOTATION;
+#[doc(hidden)]
+pub use definition::REVISION_WITH_PORTS;
 pub use field::{Field, Fields, Handling, Shape};
 
 /// The API group of consul-k8s.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use lictor_types::duration;
+use lictor_types::intention_ports::PortSelector;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -25,7 +26,8 @@ const OLD_SIDECARS: &str = r#"ServiceKind == "connect-proxy" and "pod-uid" in No
 pub(crate) enum Verb {
     /// Print the ServiceIntentions that cover the observed calls, for kubectl apply
     ///
-    /// Changes nothing. Existing resources keep their sources, and an explicit deny is never overridden. Standard error
+    /// Changes nothing. Existing resources keep their sources, and an explicit deny is never overridden. For a service
+    /// that was called at another port than its main one, each new source gets the ports that it called. Standard error
     /// lists the intentions that no call used, and everything that the observation lacks.
     Suggest(SuggestFlags),
 }
@@ -48,8 +50,10 @@ pub(crate) struct Intention {
     pub source_name: String,
     pub destination_name: String,
     pub precedence: u32,
-    /// Absent if there are permissions.
+    /// Absent if there are permissions or ports.
     pub action: Option<String>,
+    #[serde(default)]
+    ports: Vec<PortSelector>,
     #[serde(default)]
     description: String,
     meta: Option<BTreeMap<String, String>>,
@@ -71,8 +75,8 @@ pub(crate) async fn run(cluster: &Cluster, Verb::Suggest(flags): Verb) -> Result
     let (datacenter, servers) = viewer::connect(cluster, None).await?;
     let namespace = servers.selected_namespace(cluster);
     let window = format!("{}s", flags.window.as_secs());
-    let query: Vec<_> =
-        [("window", window.as_str())].into_iter().chain(namespace.map(|it| ("namespace", it))).collect();
+    let mut query = vec![("window", window.as_str()), ("ports", "true")];
+    query.extend(namespace.map(|namespace| ("namespace", namespace)));
     let traffic = fetch(&servers.client, &query).await?;
     let suggestion = suggestion::suggest(&Inputs {
         datacenter: &datacenter,

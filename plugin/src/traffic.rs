@@ -75,12 +75,15 @@ enum Kind {
     /// On machines, nodes.
     #[value(aliases = ["pod", "po", "nodes", "node"])]
     Pods,
+    /// The declared ports of each service.
+    #[value(aliases = ["port"])]
+    Ports,
 }
 
 /// One of the two commands.
 #[non_exhaustive]
 pub enum Command {
-    /// Metrics by service, namespace or pod.
+    /// Metrics by service, namespace, pod or port.
     Stat(StatFlags),
     /// Who called whom.
     Edges(EdgesFlags),
@@ -118,7 +121,7 @@ impl Command {
         let CommonFlags { from, to, .. } = self.common();
         let positional = match self {
             // It can be a pod or a namespace instead.
-            Self::Stat(flags) => (&flags.name, flags.kind == Kind::Services),
+            Self::Stat(flags) => (&flags.name, matches!(flags.kind, Kind::Services | Kind::Ports)),
             Self::Edges(flags) => (&flags.service, true),
         };
         let mut mesh_names = BTreeMap::new();
@@ -211,7 +214,7 @@ impl View<'_> {
         let (by, service) = match self.command {
             Command::Edges(flags) => ("edge", flags.service.as_ref()),
             Command::Stat(flags) => match (flags.kind, to.is_some() && from.is_none()) {
-                (Kind::Services, false) => ("service", flags.name.as_ref()),
+                (Kind::Services, false) | (Kind::Ports, _) => ("service", flags.name.as_ref()),
                 (Kind::Services, true) => ("source-service", flags.name.as_ref()),
                 (Kind::Namespaces, false) => ("namespace", None),
                 (Kind::Namespaces, true) => ("source-namespace", None),
@@ -223,6 +226,9 @@ impl View<'_> {
         for (parameter, name) in [("from", from.as_ref()), ("to", to.as_ref()), ("service", service)] {
             query.extend(name.map(|name| (parameter, self.mesh_name(name))));
         }
+        if !matches!(self.command, Command::Stat(flags) if flags.kind != Kind::Ports) {
+            query.push(("ports", "true".to_owned()));
+        }
         query.extend(self.selected_namespace().map(|namespace| ("namespace", namespace.to_owned())));
         query
     }
@@ -233,7 +239,7 @@ impl View<'_> {
         let is_named = |name: &String| match flags.kind {
             Kind::Namespaces => end.namespace == *name,
             Kind::Pods if format::pod(end) == name => true,
-            Kind::Services | Kind::Pods => end.service.eq_ignore_ascii_case(&self.mesh_name(name)),
+            Kind::Services | Kind::Pods | Kind::Ports => end.service.eq_ignore_ascii_case(&self.mesh_name(name)),
         };
         flags.name.as_ref().is_none_or(is_named) && self.selected_namespace().is_none_or(|it| it == end.namespace)
     }
@@ -316,7 +322,8 @@ mod tests {
             ("stat ns -n shop --window 1h", "by=namespace window=3600s namespace=shop"),
             ("stat pods --to api -n shop", "by=source-node window=60s to=shop_api"),
             ("stat --from web.blog --to api", "by=service window=60s from=blog_web to=shop_api"),
-            ("edges db.service.consul -n shop", "by=edge window=900s service=db"),
+            ("edges db.service.consul -n shop", "by=edge window=900s service=db ports=true"),
+            ("stat ports api -n shop", "by=service window=60s service=shop_api ports=true"),
         ] {
             let (command, namespace) = command(line);
             let mesh_names = line.split(' ').map(|it| (it, Scope::new(&datacenter, "shop").parse(it))).collect();
@@ -349,16 +356,16 @@ mod tests {
         let (api, plain) = (end("shop", "api"), json!({"Service": ""}));
         let rows = json!([
             {"Source": end("blog", "web"), "Destination": api, "Reporter": "Destination", "Calls": 9, "Denied": 2,
-             "Audited": 3, "MTLSShare": 1.0, "LastSeen": 6000},
+             "Audited": 3, "MTLSShare": 1.0, "LastSeen": 6000, "Port": {"Number": 9102, "Main": false}},
             {"Source": plain, "Destination": api, "Reporter": "Destination", "Calls": 1, "LastSeen": 9000},
             {"Source": api, "Destination": {"Service": "a\u{1b}[2J"}, "Calls": 5, "MTLSShare": 1.0, "LastSeen": 9000},
         ]);
         assert_eq!(
             run("edges -n shop", Some(rows)).await,
-            "SOURCE      DESTINATION   SECURITY     ALLOWED   AUDITED   DENIED   FAILED   LAST SEEN\n\
-             web.blog    api           mTLS         4         3         2        0        3s\n\
-             (unknown)   api           plain text   1         0         0        0        0s\n\
-             api         a\\u{1b}[2J    mTLS         5         -         -        0        0s"
+            "SOURCE      DESTINATION   PORT   SECURITY     ALLOWED   AUDITED   DENIED   FAILED   LAST SEEN\n\
+             web.blog    api           9102   mTLS         4         3         2        0        3s\n\
+             (unknown)   api           -      plain text   1         0         0        0        0s\n\
+             api         a\\u{1b}[2J    -      mTLS         5         -         -        0        0s"
         );
     }
 

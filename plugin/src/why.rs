@@ -14,6 +14,7 @@ mod caller;
 mod cause;
 mod certificate;
 mod chain;
+mod declared_ports;
 mod failures;
 mod filters;
 mod gateway;

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use lictor_agent_core::Agent;
 use lictor_identity::SpiffeId;
 use lictor_proxy::Workers;
-use lictor_proxy::inbound::PublishedPorts;
+use lictor_proxy::inbound::{Inbound, PublishedPorts};
 use lictor_proxy::io::socket::{BindError, BoundPort, LOOPBACK, bind_each_family};
 use lictor_proxy::outbound::Dialer;
 use lictor_proxy::telemetry::{Counters, DirectionMetrics};
@@ -141,7 +141,16 @@ impl Transparent {
 
     /// Where the address table lists the ports of `service`.
     pub(crate) fn ports_of(&self, service: &ServiceName) -> Arc<dyn PublishedPorts> {
-        Arc::new(TablePorts { table: self.table.subscribe(), pod: self.pod, service: service.clone() })
+        Arc::new(self.table_ports(service))
+    }
+
+    /// Gives `inbound` the names and protocols of its ports, now and after each change.
+    pub(crate) fn declare_ports(&self, inbound: &Inbound, tasks: &Tasks) {
+        tasks.spawn(self.table_ports(&inbound.service).declare(inbound.clone()));
+    }
+
+    fn table_ports(&self, service: &ServiceName) -> TablePorts {
+        TablePorts { table: self.table.subscribe(), pod: self.pod, service: service.clone() }
     }
 
     /// Waits for what [`Transparent::watch`] loads.

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use lictor_client::{ClientError, encode_path};
 use lictor_proxy_config::intentions::{ListedIntention, from_listing};
+use lictor_types::SourceIntention;
 use lictor_types::intention::decide;
+use lictor_types::intention_ports::{self, PortSelector};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -78,6 +80,9 @@ pub(crate) struct CreateFlags {
     /// Deny the connection.
     #[arg(long)]
     deny: bool,
+    /// Allow only these ports of the destination, by number or name, separated by commas.
+    #[arg(long, value_name = "PORTS", value_delimiter = ',', conflicts_with_all = ["deny", "file"])]
+    ports: Vec<PortSelector>,
     /// Read the intentions from files.
     #[arg(long)]
     file: bool,
@@ -125,6 +130,10 @@ struct IntentionJson {
     action: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     permissions: Vec<Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<PortSelector>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    port_permissions: Vec<Value>,
     #[serde(skip_serializing_if = "String::is_empty")]
     description: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -145,12 +154,24 @@ impl IntentionJson {
         in_namespace(&self.destination_ns, &self.destination_name)
     }
 
-    /// The action, or the number of L7 permissions.
+    /// The action or the number of L7 permissions, with the ports.
     fn says(&self) -> String {
-        match self.permissions.len() {
+        let effect = match self.permissions.len() + self.port_permissions.len() {
+            0 if !self.ports.is_empty() => "allow".into(),
             0 => self.action.clone(),
             1 => "1 permission".into(),
             count => format!("{count} permissions"),
+        };
+
+        if self.ports.is_empty() { effect } else { format!("{effect} at {}", intention_ports::describe(&self.ports)) }
+    }
+
+    /// Moves an allow or permissions with ports into the form of a read. An agent that does not know ports skips the
+    /// field, and must reject the rest instead of allowing every port.
+    fn confine(&mut self) {
+        if !self.ports.is_empty() && self.action != "deny" {
+            self.port_permissions.append(&mut self.permissions);
+            self.action.clear();
         }
     }
 
@@ -228,31 +249,43 @@ async fn check(api: &Api, flags: &PairFlags) -> Result<Output, Failure> {
         .await
         .map_err(|error| Failure::because("Error checking the connection")(error).with_code(NOT_CHECKED))?;
 
-    let warning = if audited {
-        Some("only audit mode allows the connection")
-    } else if !allowed && has_permissions(api, &source, &destination).await {
-        Some("L7 permissions decide on each request, so some may be allowed; 'kubectl lictor why' evaluates one")
-    } else {
-        None
+    let warning = match (allowed, audited) {
+        (_, true) => Some("only audit mode allows the connection".to_owned()),
+        (false, _) => deciding_source(api, &source, &destination).await.as_ref().and_then(partial_allow),
+        (true, _) => None,
     };
     let output = if allowed { Output::line("Allowed") } else { Output::line("Denied").with_code(1) };
-    Ok(names.report(output).with_warnings(warning.map(str::to_owned)))
+    Ok(names.report(output).with_warnings(warning))
 }
 
-/// Whether the intention that decides has L7 permissions, which the check reports as a denial, as Consul's does.
-async fn has_permissions(api: &Api, source: &str, destination: &str) -> bool {
+/// What a source may do that the check reports as denied, as Consul's does for L7 permissions.
+fn partial_allow(source: &SourceIntention) -> Option<String> {
+    const WHY: &str = "'kubectl lictor why' evaluates one";
+
+    match source.port_rule() {
+        Some(rule) => {
+            let ports = intention_ports::describe(&rule.ports);
+            Some(format!("the intention has the ports {ports}, so calls there may be allowed; {WHY}"))
+        }
+        None if source.permissions.is_empty() => None,
+        None => Some(format!("L7 permissions decide on each request, so some may be allowed; {WHY}")),
+    }
+}
+
+async fn deciding_source(api: &Api, source: &str, destination: &str) -> Option<SourceIntention> {
     let query = [("by", "destination"), ("name", destination)];
     let matched = api.get::<BTreeMap<String, Vec<ListedIntention>>>(MATCH, &query).await;
     // The check itself needs fewer permissions than this list.
     let intentions = from_listing(matched.unwrap_or_default().into_values().flatten());
 
-    decide(&intentions, source, destination).is_some_and(|intention| !intention.source.permissions.is_empty())
+    decide(&intentions, source, destination).map(|intention| intention.source.clone())
 }
 
 async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
     let mut rows = intentions_of(flags).map_err(Failure::because("Error"))?;
     let mut names = ServiceNames::read(api).await;
     for row in &mut rows {
+        row.confine();
         row.source_name = names.resolve(&row.source_name);
         row.destination_name = names.resolve(&row.destination_name);
         if [&row.source_name, &row.destination_name].iter().any(|name| name.ends_with("_*")) {
@@ -275,7 +308,8 @@ async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
                 row.shown()
             )));
         }
-        if row.action == "allow" && requires_jwt(api, &row.destination_name).await {
+        let is_allow = row.action == "allow" || !row.ports.is_empty() && row.port_permissions.is_empty();
+        if is_allow && requires_jwt(api, &row.destination_name).await {
             let fix = "to require one, write its service-intentions entry with JWT again, and with this source";
             warnings.push(format!("{source} needs no JWT, although intentions of {destination} require one; {fix}"));
         }
@@ -296,7 +330,9 @@ async fn requires_jwt(api: &Api, destination: &str) -> bool {
     // If the entry cannot be read, the write reports the cause.
     let entry: Value = api.find(&path, &[]).await.ok().flatten().unwrap_or_default();
     let sources = entry["Sources"].as_array().into_iter().flatten();
-    let permissions = sources.filter_map(|source| source["Permissions"].as_array()).flatten();
+    let permissions =
+        sources.filter_map(|source| source["Permissions"].as_array().or(source["PortPermissions"].as_array()));
+    let permissions = permissions.flatten();
     let mut conditions = permissions.filter_map(|it| serde_json::from_value(it["HTTP"].clone()).ok());
     conditions.any(|it| !lictor_types::intention_jwt::split(&it).1.is_empty())
 }
@@ -344,6 +380,7 @@ fn intentions_of(flags: &CreateFlags) -> Result<Vec<IntentionJson>, Failure> {
         destination_name,
         source_type: "consul".into(),
         action: if flags.deny { "deny" } else { "allow" }.into(),
+        ports: flags.ports.clone(),
         meta: flags.meta.iter().cloned().collect(),
         ..IntentionJson::default()
     }])
@@ -371,14 +408,17 @@ async fn get(api: &Api, flags: &ChosenFlags) -> Result<Output, Failure> {
         return Err(Failure::new(format!("Intention not found with {named}")));
     };
     let mut rows = vec![["Source:".to_owned(), row.source()], ["Destination:".to_owned(), row.destination()]];
-    let optional = [("Action:", row.action), ("ID:", row.id), ("Description:", row.description)];
+    let permissions = [row.permissions, row.port_permissions].concat();
+    let action = if row.ports.is_empty() || !permissions.is_empty() { row.action } else { "allow".to_owned() };
+    let ports = intention_ports::describe(&row.ports);
+    let optional = [("Action:", action), ("Ports:", ports), ("ID:", row.id), ("Description:", row.description)];
     rows.extend(optional.into_iter().filter(|(_, it)| !it.is_empty()).map(|(name, it)| [name.to_owned(), it]));
     rows.extend(row.meta.into_iter().map(|(key, value)| [format!("Meta[{key}]:"), value]));
     rows.push(["Created At:".to_owned(), row.created_at]);
     let mut lines = columns(&rows, LIST_GAP);
-    if !row.permissions.is_empty() {
+    if !permissions.is_empty() {
         lines.push("Permissions:".into());
-        lines.push(serde_json::to_string_pretty(&row.permissions).map_err(Failure::because("Error"))?);
+        lines.push(serde_json::to_string_pretty(&permissions).map_err(Failure::because("Error"))?);
     }
     Ok(Output::lines(lines))
 }
@@ -564,6 +604,19 @@ mod tests {
         assert!(!shown.contains("Action:") && shown.contains("\nPermissions:\n[\n  {\n"), "{shown}");
         let listed = text(list(&fake.api(), Format::Pretty).await.unwrap());
         assert!(listed.contains("1 permission"), "{listed}");
+    }
+
+    #[tokio::test]
+    async fn ports_are_sent_in_a_form_that_an_older_agent_rejects() {
+        let fake =
+            Fake::responding(&[("PUT /v1/connect/intentions/exact?source=web&destination=api", 200, "true")]).await;
+        let ports = ["http", "9102"].map(|port| port.parse().unwrap()).into();
+
+        let created = create(&fake.api(), &CreateFlags { ports, deny: false, ..deny() }).await.unwrap();
+
+        assert_eq!(text(created), "Created: web => api (allow at http, 9102)\n");
+        let body: Value = serde_json::from_str(&fake.last_body()).unwrap();
+        assert_eq!(serde_json::json!([body["Action"], body["Ports"]]), serde_json::json!(["", ["http", 9102]]));
     }
 
     #[tokio::test]

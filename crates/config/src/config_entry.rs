@@ -4,7 +4,8 @@ use lictor_peering::{PeerSources, PeeredIntentions};
 use lictor_types::command::IntentionsSet;
 use lictor_types::config_entry::{ConfigEntrySet, is_intentions};
 use lictor_types::intention_jwt::{self, JwtRequirement};
-use lictor_types::{ApiError, Command, ConfigEntry, ConfigKind, Index, ServiceIntentions};
+use lictor_types::intention_ports::PortSelector;
+use lictor_types::{ApiError, Command, ConfigEntry, ConfigKind, Index, ServiceIntentions, SourceIntention};
 use serde_json::Value;
 
 use crate::decode::{self, Names};
@@ -55,8 +56,10 @@ fn intentions(mut value: Value) -> Result<ServiceIntentions, ApiError> {
     take(&mut value, "Kind");
     let (of_entry, mut of_sources) = (take_jwt(&mut value)?, Vec::new());
     for (at, source) in elements(&mut value, "Sources").enumerate() {
-        settle_action(source, &format!("Sources[{at}]."))?;
-        of_sources.push(elements(source, "Permissions").map(take_jwt).collect::<Result<Vec<_>, _>>()?);
+        let location = format!("Sources[{at}].");
+        let ports = take_ports(source, &location)?;
+        settle_action(source, &location)?;
+        of_sources.push((ports, elements(source, "Permissions").map(take_jwt).collect::<Result<Vec<_>, _>>()?));
     }
     let mut entry: ServiceIntentions = decoded(value)?;
     if entry.name.is_empty() {
@@ -65,10 +68,58 @@ fn intentions(mut value: Value) -> Result<ServiceIntentions, ApiError> {
     if of_entry.is_some() && entry.name.ends_with('*') {
         return Err(ApiError::failed("JWT cannot be specified on intentions with wildcarded destinations"));
     }
-    for (source, of_permissions) in entry.sources.iter_mut().zip(&of_sources) {
-        intention_jwt::require(source, of_entry.as_ref(), of_permissions).map_err(ApiError::failed)?;
+    for (at, (source, (ports, of_permissions))) in entry.sources.iter_mut().zip(of_sources).enumerate() {
+        intention_jwt::require(source, of_entry.as_ref(), &of_permissions).map_err(ApiError::failed)?;
+        confine(source, ports, &entry.name, &format!("Sources[{at}]."))?;
     }
     Ok(entry)
+}
+
+/// Removes the `Ports` of the intention source `written`, and gives it the action or the permissions that it has there.
+/// Call it before [`settle_action`].
+#[doc(hidden)]
+pub fn take_ports(written: &mut Value, location: &str) -> Result<Vec<PortSelector>, ApiError> {
+    let ports = take(written, "Ports").map(serde_json::from_value::<Vec<PortSelector>>).transpose();
+    let ports = ports.map_err(|error| undecodable(format!("{location}Ports: {error}")))?.unwrap_or_default();
+    let has_permissions = |source: &Value| decode::field(source, "Permissions").is_some_and(has_elements);
+
+    // These two are how a read returns the source.
+    if let Some(permissions) =
+        take(written, "PortPermissions").or(take(written, "port_permissions")).filter(has_elements)
+    {
+        if ports.is_empty() || has_permissions(written) {
+            return Err(ApiError::failed(format!("{location}PortPermissions needs Ports, and excludes Permissions")));
+        }
+        take(written, "Permissions");
+        written["Permissions"] = permissions;
+    }
+    if !ports.is_empty() && !has_permissions(written) && decode::text_field(written, "Action").is_empty() {
+        take(written, "Action");
+        written["Action"] = "allow".into();
+    }
+
+    Ok(ports)
+}
+
+/// Confines a source of `destination` to the `ports` that [`take_ports`] has returned.
+#[doc(hidden)]
+pub fn confine(
+    source: &mut SourceIntention,
+    ports: Vec<PortSelector>,
+    destination: &str,
+    location: &str,
+) -> Result<(), ApiError> {
+    // The servers check this only for permissions without ports.
+    if !ports.is_empty() && !source.permissions.is_empty() && destination.ends_with('*') {
+        let problem = "Permissions cannot be specified on intentions with wildcarded destinations";
+        return Err(ApiError::failed(format!("{location}{problem}")));
+    }
+
+    source.confine_to(ports).map_err(|problem| ApiError::failed(format!("{location}{problem}")))
+}
+
+fn has_elements(list: &Value) -> bool {
+    list.as_array().is_some_and(|elements| !elements.is_empty())
 }
 
 fn decoded<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, ApiError> {
@@ -164,6 +215,33 @@ mod tests {
             json!([conditions, requirements]),
             json!([{"PathPrefix": "/admin"}, [{"Providers": [{"Name": "sso"}]}, {"Providers": [own]}]])
         );
+    }
+
+    #[test]
+    fn source_with_ports_round_trips_and_is_rejected_without_them() {
+        let write = |source: &Value| match set(
+            json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}),
+            None,
+        )? {
+            Command::IntentionsSet(mut stored) => Ok::<_, ApiError>(stored.entry.sources.remove(0)),
+            other => panic!("{other:?}"),
+        };
+        let permissions = json!([{"action": "allow", "http": {"path_prefix": "/", "methods": ["get"]}}]);
+
+        for written in [
+            json!({"Name": "web", "Action": "allow", "Ports": ["http", 9102]}),
+            json!({"name": "web", "permissions": permissions, "ports": ["http", 9102]}),
+        ] {
+            let stored = write(&written).unwrap();
+            let mut read = json!(stored);
+            assert_eq!(read["Ports"], json!(["http", 9102]));
+            assert_eq!(write(&read).unwrap(), stored);
+
+            read.as_object_mut().unwrap().retain(|field, _| !field.starts_with("Port"));
+            assert_eq!(write(&read).unwrap_err().text, "Sources[0].Action must be set to 'allow' or 'deny'");
+        }
+        let denial = write(&json!({"Name": "web", "Action": "deny", "Ports": [80]})).unwrap_err();
+        assert!(denial.text.starts_with("Sources[0].Ports cannot be specified with the action 'deny'"), "{denial}");
     }
 
     #[test]

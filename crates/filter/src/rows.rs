@@ -140,8 +140,8 @@ fn intention_fields<T: IntentionRow>(of: &mut Fields<'_, T>) {
         .text("SourceType", |row| &row.intention().source.kind)
         .text("Action", |row| match row.intention().source.action_of_all() {
             Some(Action::Allow) => "allow",
-            Some(Action::Deny) => "deny",
-            None => "",
+            Some(Action::Deny) if row.intention().source.port_rule().is_none() => "deny",
+            _ => "",
         })
         .texts_by_key("Meta", |row| &row.intention().meta)
         .integer("Precedence", |row| row.intention().source.precedence.into());

@@ -97,6 +97,10 @@ pub struct PodConfig {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "is_default")]
     pub liveness_port: Option<u16>,
+    /// The names of the containers' TCP ports. A transparent pod has them in its row of the address table instead.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "is_default")]
+    pub port_names: Vec<(String, u16)>,
 }
 
 /// The inputs of a pod's readiness.

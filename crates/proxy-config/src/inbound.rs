@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lictor_types::intention::IntentionPermission;
+use lictor_types::intention_ports::PortRule;
 use lictor_types::json::Opaque;
 use lictor_types::{Action, Index, Intention, NodeService, SourceIntention};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -199,6 +200,8 @@ struct IntentionRule {
     precedence: u32,
     action: Action,
     permissions: Vec<IntentionPermission>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    port_rule: Option<PortRule>,
 }
 
 fn serialize_intentions<S: Serializer>(intentions: &[Intention], serializer: S) -> Result<S::Ok, S::Error> {
@@ -208,16 +211,20 @@ fn serialize_intentions<S: Serializer>(intentions: &[Intention], serializer: S) 
         precedence: source.precedence,
         action: source.action,
         permissions: source.permissions.clone(),
+        port_rule: source.port_rule(),
     }))
 }
 
 fn deserialize_intentions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Intention>, D::Error> {
-    let intention = |IntentionRule { source, destination, precedence, action, permissions }| Intention {
-        destination,
-        source: SourceIntention { precedence, permissions, ..SourceIntention::new(source, action) },
-        create_index: Index(0),
-        modify_index: Index(0),
-        meta: std::collections::BTreeMap::new(),
+    let intention = |IntentionRule { source, destination, precedence, action, permissions, port_rule }| {
+        let mut source = SourceIntention { precedence, permissions, ..SourceIntention::new(source, action) };
+        if let Some(rule) = port_rule {
+            source.set_port_rule(rule.ports, rule.permissions);
+        }
+
+        let meta = std::collections::BTreeMap::new();
+        Intention { destination, source, create_index: Index(0), modify_index: Index(0), meta }
     };
+
     Ok(Vec::<IntentionRule>::deserialize(deserializer)?.into_iter().map(intention).collect())
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use lictor_types::intention::{AUDIT_SOURCE, IntentionPermission, WILDCARD, decide};
+use lictor_types::intention_ports::PortSelector;
 use lictor_types::{Action, Index, Intention, SourceIntention};
 use serde::Deserialize;
 
@@ -31,9 +32,13 @@ pub struct ListedIntention {
     destination_name: String,
     #[serde(default)]
     precedence: u32,
-    /// Absent or empty if there are permissions.
+    /// Absent or empty if there are permissions or ports.
     action: Option<String>,
     permissions: Option<Vec<IntentionPermission>>,
+    #[serde(default)]
+    ports: Vec<PortSelector>,
+    #[serde(default)]
+    port_permissions: Vec<IntentionPermission>,
 }
 
 impl Fallback {
@@ -59,11 +64,12 @@ impl Fallback {
 pub fn from_listing(listed: impl IntoIterator<Item = ListedIntention>) -> Vec<Intention> {
     let convert = |listed: ListedIntention| {
         let action = if listed.action.as_deref() == Some("allow") { Action::Allow } else { Action::Deny };
-        let source = SourceIntention {
+        let mut source = SourceIntention {
             precedence: listed.precedence,
             permissions: listed.permissions.unwrap_or_default(),
             ..SourceIntention::new(&listed.source_name, action)
         };
+        source.set_port_rule(listed.ports, listed.port_permissions);
 
         Intention {
             destination: listed.destination_name,
@@ -84,9 +90,9 @@ pub fn denies_every_request(intentions: &[Intention], source: &str, destination:
         return denies_unmatched;
     };
 
-    match deciding.action_of_all() {
-        Some(action) => action == Action::Deny,
-        None => denies_unmatched && deciding.permissions.iter().all(|permission| permission.action == Action::Deny),
+    match &deciding.all_permissions()[..] {
+        [] => deciding.action == Action::Deny && deciding.port_rule().is_none(),
+        permissions => denies_unmatched && permissions.iter().all(|permission| permission.action == Action::Deny),
     }
 }
 
@@ -120,6 +126,7 @@ mod tests {
             (json!([permission("deny")]), false, true),
             (json!([permission("deny")]), true, false),
             (json!([of_peer]), false, true),
+            (json!([listed("web", json!({ "Ports": [80] }))]), false, false),
         ] {
             let parsed = from_listing(Vec::<ListedIntention>::deserialize(&intentions).unwrap());
             assert_eq!(denies_every_request(&parsed, "web", "api", default_allow), expected, "{intentions}");

@@ -9,6 +9,8 @@ mod http;
 #[cfg(test)]
 mod jwt;
 #[cfg(test)]
+mod other_ports;
+#[cfg(test)]
 mod pool;
 #[cfg(test)]
 mod ports;

@@ -30,7 +30,7 @@ fn check(text: &str) -> Result<(), ApiError> {
 
 /// Validates the expressions of an intention.
 pub(crate) fn check_source(source: &SourceIntention) -> Result<(), ApiError> {
-    source.permissions.iter().try_for_each(|permission| {
+    source.all_permissions().iter().try_for_each(|permission| {
         check(&permission.http.path_regex)?;
         permission.http.header.iter().try_for_each(|header| check(&header.regex))
     })

@@ -13,6 +13,7 @@ use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 
 use crate::encoding::{decode, encode};
+use crate::intention_ports::DeclaredPorts;
 use crate::route_table::Scope;
 use crate::{Index, ServiceName};
 
@@ -144,6 +145,16 @@ pub struct RowOptions {
     #[doc(hidden)]
     #[n(11)]
     pub zone: Option<String>,
+    /// The ports that declare HTTP and are no service's main port: a Service's own, or those of a transparent pod.
+    #[doc(hidden)]
+    #[n(12)]
+    #[cbor(default, skip_if = "Vec::is_empty")]
+    pub http_ports: Vec<u16>,
+    /// For a transparent pod, the names that its containers and its Services give to its ports.
+    #[doc(hidden)]
+    #[n(13)]
+    #[cbor(default, skip_if = "Vec::is_empty")]
+    pub port_names: Vec<(String, u16)>,
 }
 
 /// The variants of [`Row`] without their own fields.
@@ -283,6 +294,14 @@ impl MeshPod {
         })
     }
 
+    /// What the `options` of its row declare about the ports of `service`.
+    #[doc(hidden)]
+    pub fn declared_ports(&self, service: &str, options: RowOptions) -> DeclaredPorts {
+        let others = self.services.iter().filter(|other| other.name.as_str() != service);
+
+        DeclaredPorts::new(options.port_names, &options.http_ports, &Vec::from_iter(others.map(|other| other.port)))
+    }
+
     /// Whether the sidecar has [`ANY_PORT_META`]. Only the response to `PodAt` says so, never a row.
     pub fn accepts_any_port(&self) -> bool {
         self.extra_ports.iter().any(|extra| extra.port == 0)
@@ -363,6 +382,8 @@ mod tests {
             zone_hints: Some([("a".to_owned(), vec![address])].into()),
             node_hints: Some([("node".to_owned(), vec![address])].into()),
             zone: Some("a".to_owned()),
+            http_ports: vec![9000],
+            port_names: vec![("grpc".to_owned(), 9000)],
         };
         let group = EndpointGroup { target_port: 1, service: None, ready: vec![address], unready: Vec::new() };
         let ports = vec![ServicePort { port: 80, groups: vec![group], ignores_health: false }];

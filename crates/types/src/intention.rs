@@ -9,6 +9,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::config_entry::is_method;
+use crate::intention_ports::{self, PortSelector};
 use crate::{Index, Timestamp, json, namespace_wildcard};
 
 /// The name that stands for every service.
@@ -33,47 +34,107 @@ pub enum Action {
 /// One source within the intentions of a destination.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Deserialize)]
 #[cbor(map)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(try_from = "WrittenSource")]
 pub struct SourceIntention {
     /// The calling service, or [`WILDCARD`].
     #[n(0)]
     pub name: String,
     /// The action. Deny if `permissions` is set, which is what L4-only consumers see.
     #[n(1)]
-    #[serde(default)]
     pub action: Action,
     /// Which of several matching intentions counts: the highest. Computed by the servers.
     #[n(2)]
-    #[serde(default)]
     pub precedence: u32,
     /// Always `consul`.
     #[n(3)]
-    #[serde(rename = "Type", default = "SourceIntention::consul_type")]
     pub kind: String,
     /// A human-readable description.
     #[n(4)]
-    #[serde(default)]
     pub description: String,
     /// The creation time, stamped by the leader.
     #[n(5)]
-    #[serde(skip)]
     pub created_at: Timestamp,
     /// The modification time, stamped by the leader.
     #[n(6)]
-    #[serde(skip)]
     pub updated_at: Timestamp,
     /// L7 permissions; the first match wins. An L4-only proxy treats them as deny. Empty if `action` covers all
     /// requests.
     #[n(7)]
     #[cbor(default, skip_if = "Vec::is_empty")]
-    #[serde(default, deserialize_with = "json::null_is_default")]
     pub permissions: Vec<IntentionPermission>,
     /// Per-source metadata, set through the ID-based legacy API. If empty, reads return the metadata of the
     /// destination's entry.
     #[n(8)]
     #[cbor(default, skip_if = "BTreeMap::is_empty")]
-    #[serde(rename = "LegacyMeta", default, deserialize_with = "json::null_is_default")]
     pub own_meta: BTreeMap<String, String>,
+}
+
+/// The JSON of a [`SourceIntention`].
+#[derive(Deserialize)]
+#[serde(rename = "SourceIntention", rename_all = "PascalCase", deny_unknown_fields)]
+struct WrittenSource {
+    name: String,
+    action: Option<Action>,
+    #[serde(default)]
+    precedence: u32,
+    #[serde(rename = "Type", default = "SourceIntention::consul_type")]
+    kind: String,
+    #[serde(default)]
+    description: String,
+    #[serde(default, deserialize_with = "json::null_is_default")]
+    permissions: Vec<IntentionPermission>,
+    #[serde(default, deserialize_with = "json::null_is_default")]
+    legacy_meta: BTreeMap<String, String>,
+    #[serde(default, deserialize_with = "json::null_is_default")]
+    ports: Vec<PortSelector>,
+    #[serde(default, deserialize_with = "json::null_is_default")]
+    port_permissions: Vec<IntentionPermission>,
+}
+
+impl TryFrom<WrittenSource> for SourceIntention {
+    type Error = &'static str;
+
+    fn try_from(written: WrittenSource) -> Result<Self, Self::Error> {
+        let WrittenSource { name, action, precedence, kind, description, legacy_meta, ports, .. } = written;
+        if !ports.is_empty() && action == Some(Action::Deny) {
+            return Err("Ports cannot be specified with the action 'deny'");
+        }
+
+        let mut source = Self {
+            precedence,
+            kind,
+            description,
+            own_meta: legacy_meta,
+            ..Self::new(name, action.unwrap_or_default())
+        };
+        source.permissions.clone_from(&written.permissions);
+        source.set_port_rule(ports, [written.permissions, written.port_permissions].concat());
+        Ok(source)
+    }
+}
+
+/// What a source allows, as JSON has it.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Grant<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    action: Option<Action>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    permissions: &'a Vec<IntentionPermission>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<PortSelector>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    port_permissions: Vec<IntentionPermission>,
+}
+
+impl<'a> From<&'a SourceIntention> for Grant<'a> {
+    fn from(source: &'a SourceIntention) -> Self {
+        let rule = source.port_rule();
+        let action = source.action_of_all().filter(|_| rule.is_none());
+        let (ports, port_permissions) = rule.map(|rule| (rule.ports, rule.permissions)).unwrap_or_default();
+
+        Self { action, permissions: &source.permissions, ports, port_permissions }
+    }
 }
 
 /// An L7 permission.
@@ -192,26 +253,23 @@ impl Serialize for SourceIntention {
         #[serde(rename_all = "PascalCase")]
         struct Json<'a> {
             name: &'a str,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            action: Option<Action>,
-            #[serde(skip_serializing_if = "Vec::is_empty")]
-            permissions: &'a Vec<IntentionPermission>,
+            #[serde(flatten)]
+            grant: Grant<'a>,
             precedence: u32,
             #[serde(rename = "Type")]
             kind: &'a str,
             #[serde(skip_serializing_if = "str::is_empty")]
             description: &'a str,
             #[serde(rename = "LegacyMeta", skip_serializing_if = "BTreeMap::is_empty")]
-            own_meta: &'a BTreeMap<String, String>,
+            own_meta: BTreeMap<String, String>,
         }
         Json {
             name: &self.name,
-            action: self.action_of_all(),
-            permissions: &self.permissions,
+            grant: self.into(),
             precedence: self.precedence,
             kind: &self.kind,
             description: &self.description,
-            own_meta: &self.own_meta,
+            own_meta: self.user_meta(),
         }
         .serialize(serializer)
     }
@@ -366,10 +424,8 @@ impl Serialize for Intention {
             destination_ns: &'a str,
             destination_name: &'a str,
             source_type: &'a str,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            action: Option<Action>,
-            #[serde(skip_serializing_if = "Vec::is_empty")]
-            permissions: &'a Vec<IntentionPermission>,
+            #[serde(flatten)]
+            grant: Grant<'a>,
             precedence: u32,
             #[serde(skip_serializing_if = "BTreeMap::is_empty")]
             meta: BTreeMap<&'a String, &'a String>,
@@ -387,10 +443,12 @@ impl Serialize for Intention {
             destination_ns: "default",
             destination_name: destination,
             source_type: &source.kind,
-            action: source.action_of_all(),
-            permissions: &source.permissions,
+            grant: source.into(),
             precedence: source.precedence,
-            meta: meta.iter().filter(|(key, _)| *key != ID_META_KEY).collect(),
+            meta: meta
+                .iter()
+                .filter(|(key, _)| ![ID_META_KEY, intention_ports::META_KEY].contains(&key.as_str()))
+                .collect(),
             created_at: source.created_at.to_rfc3339(),
             updated_at: source.updated_at.to_rfc3339(),
             create_index: *create_index,

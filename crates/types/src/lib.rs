@@ -27,6 +27,8 @@ pub mod index;
 pub mod intention;
 pub mod intention_jwt;
 #[doc(hidden)]
+pub mod intention_ports;
+#[doc(hidden)]
 pub mod issuer;
 pub mod json;
 pub mod keyring;

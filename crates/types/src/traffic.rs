@@ -72,12 +72,41 @@ pub struct Edge {
     #[n(3)]
     #[serde(rename = "MTLS")]
     pub is_mtls: bool,
+    /// The called port, if the edge is inbound and the port is declared.
+    #[doc(hidden)]
+    #[n(4)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<CalledPort>,
+}
+
+/// A port of a called application.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct CalledPort {
+    #[n(0)]
+    pub number: u16,
+    /// Whether it is the main port of its service.
+    #[n(1)]
+    #[serde(rename = "Main")]
+    pub is_main: bool,
+}
+
+impl CalledPort {
+    pub const fn main(number: u16) -> Self {
+        Self { number, is_main: true }
+    }
+
+    pub const fn other(number: u16) -> Self {
+        Self { number, is_main: false }
+    }
 }
 
 impl Edge {
     /// Creates an edge.
     pub fn new(service: impl Into<String>, direction: Direction, peer: impl Into<String>, is_mtls: bool) -> Self {
-        Self { service: service.into(), direction, peer: peer.into(), is_mtls }
+        Self { service: service.into(), direction, peer: peer.into(), is_mtls, port: None }
     }
 }
 

@@ -9,6 +9,9 @@ use super::{CONSUL_GROUP, Fields, Kind, Shape, VERSION};
 
 /// The annotation that distinguishes Lictor's CRDs from consul-k8s' CRDs of the same names.
 pub const REVISION_ANNOTATION: &str = "lictor.dev/crd-revision";
+/// Its value in a CRD of ServiceIntentions that has `ports`.
+#[doc(hidden)]
+pub const REVISION_WITH_PORTS: u32 = 2;
 
 impl Kind {
     /// The CustomResourceDefinition.
@@ -23,10 +26,12 @@ impl Kind {
         if let Some(short) = self.entry_kind().filter(|_| !matches!(self, Self::Mesh | Self::JwtProvider)) {
             names["shortNames"] = json!([short]);
         }
+        let revision = if self == Self::ServiceIntentions { REVISION_WITH_PORTS } else { 1 };
+
         json!({
             "apiVersion": "apiextensions.k8s.io/v1",
             "kind": "CustomResourceDefinition",
-            "metadata": { "name": self.definition_name(), "annotations": { REVISION_ANNOTATION: "1" } },
+            "metadata": { "name": self.definition_name(), "annotations": { REVISION_ANNOTATION: revision.to_string() } },
             "spec": {
                 "group": self.group(),
                 "names": names,
@@ -97,6 +102,9 @@ pub(crate) fn object(fields: Fields) -> Value {
     let mut properties = Map::new();
     for field in fields {
         let mut property = schema(field.shape);
+        if field.takes_integers {
+            property["items"] = json!({ "x-kubernetes-int-or-string": true });
+        }
         property["description"] = field.documentation().into();
         properties.insert(field.name.to_owned(), property);
     }

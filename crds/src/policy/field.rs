@@ -19,6 +19,9 @@ pub struct Field {
     pub is_admin_only: bool,
     /// The field's description in the CRD.
     pub description: &'static str,
+    /// Whether its list of strings also takes integers.
+    #[doc(hidden)]
+    pub takes_integers: bool,
 }
 
 /// The type of a field.
@@ -79,6 +82,10 @@ impl Field {
         Self { is_admin_only: true, ..self }
     }
 
+    pub(crate) const fn or_integers(self) -> Self {
+        Self { takes_integers: true, ..self }
+    }
+
     pub(crate) const fn handled(self, handling: Handling) -> Self {
         Self { handling, ..self }
     }
@@ -119,7 +126,15 @@ impl Field {
 }
 
 pub(crate) const fn field(name: &'static str, shape: Shape, description: &'static str) -> Field {
-    Field { name, shape, handling: Handling::Stored, is_required: false, is_admin_only: false, description }
+    Field {
+        name,
+        shape,
+        handling: Handling::Stored,
+        is_required: false,
+        is_admin_only: false,
+        description,
+        takes_integers: false,
+    }
 }
 
 pub(crate) const fn text(name: &'static str, description: &'static str) -> Field {

@@ -37,6 +37,12 @@ const SOURCE: Fields = &[
         .handled(Handling::Withheld),
     field("action", OneOf(ACTIONS), "Decides on every connection. Excludes `permissions`."),
     field("permissions", List(&Object(PERMISSION)), "Decides on each HTTP request. The first match wins."),
+    texts(
+        "ports",
+        "Confines the allow or the permissions to these ports, and denies all others. Each is the number of a pod's port, \
+         or the name of a container's or a Service's port.",
+    )
+    .or_integers(),
     text("description", "A note for people."),
 ];
 

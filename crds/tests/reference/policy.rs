@@ -45,7 +45,9 @@ fn rows(page: &mut String, path: &str, shape: Shape) {
         Shape::Object(fields) => {
             for field in fields {
                 let path = if path.is_empty() { field.name.to_owned() } else { format!("{path}.{}", field.name) };
-                let kind = format!("{}{}", type_of(field.shape), if field.is_required { ", required" } else { "" });
+                let integers = if field.takes_integers { " or integer" } else { "" };
+                let required = if field.is_required { ", required" } else { "" };
+                let kind = format!("{}{integers}{required}", type_of(field.shape));
                 page.push_str(&row(&[&format!("`{path}`"), &kind, &field.documentation()]));
                 rows(page, &path, field.shape);
             }

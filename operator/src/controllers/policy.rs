@@ -40,6 +40,7 @@ pub(crate) mod pass;
 mod peer_sources;
 mod peerings;
 pub(super) mod plan;
+pub(crate) mod ports;
 pub(crate) mod protocols;
 pub(crate) mod references;
 mod registrations;

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, PodSpec};
 
-use super::labels::parse_port;
+use super::labels::{SIDECAR, parse_port};
 
 /// The init containers, including native sidecars.
 pub(crate) fn init_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
@@ -22,6 +22,13 @@ pub(crate) fn running_containers(spec: &PodSpec) -> impl Iterator<Item = &Contai
 /// The declared TCP ports, first to last.
 pub(crate) fn tcp_ports(spec: &PodSpec) -> impl Iterator<Item = u16> {
     running_containers(spec).flat_map(tcp_ports_of).filter_map(number)
+}
+
+/// The names and numbers of the application's named TCP ports.
+pub(crate) fn named_ports(spec: &PodSpec) -> Vec<(String, u16)> {
+    let ports = running_containers(spec).filter(|container| container.name != SIDECAR).flat_map(tcp_ports_of);
+
+    ports.filter_map(|port| Some((port.name.clone()?, number(port)?))).collect()
 }
 
 /// Resolves a port number, or the name of a TCP port of any container.

@@ -283,5 +283,7 @@ fn is_l7(source: &Value) -> bool {
 }
 
 fn allows(source: &Value) -> bool {
-    source["Permissions"].as_array().into_iter().flatten().chain([source]).any(|it| it["Action"] == "allow")
+    let mut rules = source["Permissions"].as_array().into_iter().flatten().chain([source]);
+
+    source["Ports"].is_array() || rules.any(|rule| rule["Action"] == "allow")
 }

@@ -14,12 +14,13 @@ use axum::routing::{MethodRouter, post};
 use kube::Client;
 use kube::api::DynamicObject;
 use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
-use lictor_crds::policy::CONSUL_GROUP;
+use lictor_crds::policy::{CONSUL_GROUP, Kind};
 
 use crate::controllers::ReconcileError;
 use crate::controllers::policy::authorize::{Owners, authorize, depends_on_owner};
 use crate::controllers::policy::enforcement::not_implemented;
 use crate::controllers::policy::owners::OwnerLookup;
+use crate::controllers::policy::ports::OUTDATED_CRD;
 use crate::controllers::policy::resource::{DATACENTER, Problem, Reason, Resource, SERVICE_NAMESPACE};
 use crate::controllers::policy::snapshot::{Snapshot, full_name};
 use crate::controllers::policy::watches::Watches;
@@ -62,7 +63,11 @@ pub(crate) fn review(mut snapshot: Snapshot, resource: Resource, owners: &Owners
     let holds = |it: &Resource| it.status.was_stored_in(datacenter);
     let decisions = authorize(&snapshot, datacenter, &kinds, owners, &holds);
     decisions.into_iter().filter(|it| Arc::ptr_eq(it.resource, resource)).try_for_each(|it| it.verdict)?;
-    Ok(not_implemented(resource).map(|problem| problem.message))
+
+    // The field is gone before admission, so any resource may have had it.
+    let may_have_lost_ports = snapshot.prunes_ports && resource.kind == Kind::ServiceIntentions;
+    let warning = not_implemented(resource).map(|problem| problem.message);
+    Ok(warning.or_else(|| may_have_lost_ports.then(|| OUTDATED_CRD.to_owned())))
 }
 
 async fn validate(

@@ -10,6 +10,26 @@ use crate::cluster::{Cluster, false_condition};
 use crate::datacenter::Datacenter;
 use crate::naming::Scope;
 
+/// A source to allow.
+#[derive(Clone, Copy)]
+pub(crate) struct Allow<'a> {
+    pub source: &'a str,
+    /// Empty for all ports.
+    pub ports: &'a [u16],
+}
+
+impl Allow<'_> {
+    /// The arguments of `lictor intention create` before the destination.
+    pub(crate) fn arguments(self) -> String {
+        let Self { source, ports } = self;
+        if ports.is_empty() {
+            return format!("-allow {source}");
+        }
+
+        format!("-allow -ports={} {source}", Vec::from_iter(ports.iter().map(u16::to_string)).join(","))
+    }
+}
+
 /// The ServiceIntentions that may hold the intentions of a service of `namespace`, or of any.
 pub(crate) async fn resources(
     cluster: &Cluster,
@@ -52,7 +72,7 @@ pub(crate) fn find<'a>(
 }
 
 /// A new resource of `namespace` that allows `sources`.
-pub(crate) fn create(datacenter: &Datacenter, namespace: &str, destination: &str, sources: &[&str]) -> Value {
+pub(crate) fn create(datacenter: &Datacenter, namespace: &str, destination: &str, sources: &[Allow<'_>]) -> Value {
     let scope = Scope::new(datacenter, namespace);
     let sources: Vec<_> = sources.iter().map(|source| allow(scope, source)).collect();
     let spec = json!({ "destination": scope.reference(destination), "sources": sources });
@@ -62,12 +82,12 @@ pub(crate) fn create(datacenter: &Datacenter, namespace: &str, destination: &str
 }
 
 /// `resource` with `sources` allowed, so that its other callers stay.
-pub(crate) fn amend(datacenter: &Datacenter, resource: &DynamicObject, sources: &[&str]) -> Value {
+pub(crate) fn amend(datacenter: &Datacenter, resource: &DynamicObject, sources: &[Allow<'_>]) -> Value {
     let namespace = resource.namespace().unwrap_or_default();
     let scope = Scope::new(datacenter, &namespace);
     let mut spec = resource.data["spec"].clone();
     let mut written = spec["sources"].as_array().cloned().unwrap_or_default();
-    written.retain(|it| !sources.iter().any(|source| is_source(scope, it, source)));
+    written.retain(|existing| !sources.iter().any(|allow| is_source(scope, existing, allow.source)));
     written.extend(sources.iter().map(|source| allow(scope, source)));
     spec["sources"] = written.into();
     let mut amended = manifest(&namespace, &resource.name_any(), &spec);
@@ -94,9 +114,12 @@ fn is_source(scope: Scope<'_>, written: &Value, source: &str) -> bool {
     is_local && scope.refers_to(written, source)
 }
 
-fn allow(scope: Scope<'_>, source: &str) -> Value {
+fn allow(scope: Scope<'_>, Allow { source, ports }: &Allow<'_>) -> Value {
     let mut allowed = scope.reference(source);
     allowed["action"] = "allow".into();
+    if !ports.is_empty() {
+        allowed["ports"] = json!(ports);
+    }
     allowed
 }
 

@@ -4,6 +4,7 @@
 //! - Only the report of a destination's own proxy, which has verified the caller, adds a source. A caller's proxy can
 //!   claim any destination.
 //! - No source is removed or changed, and no deny is overridden.
+//! - A new source gets ports only if the destination has named the port of each of its calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +15,12 @@ use lictor_types::intention::WILDCARD;
 use lictor_types::traffic::{HIDDEN_PEER, OTHER_PEERS, Reporter, Row, Workload};
 use serde_json::Value;
 
-use super::{Intention, manifest};
+use super::Intention;
+use super::manifest::{self, Allow};
 use crate::cluster::false_condition;
 use crate::datacenter::Datacenter;
 use crate::naming::Scope;
+use crate::output::some_of;
 use crate::traffic::name;
 
 /// The meta of an entry that a resource may manage, and that with the resource's `namespace/name`.
@@ -29,7 +32,7 @@ pub(super) struct Inputs<'a> {
     /// The namespace of the destinations; `None` for all.
     pub namespace: Option<&'a str>,
     pub include_denied: bool,
-    /// By edge.
+    /// By edge and port.
     pub rows: &'a [Row],
     pub intentions: &'a [Intention],
     pub resources: &'a [DynamicObject],
@@ -47,7 +50,7 @@ pub(super) struct Suggestion {
 
 pub(super) fn suggest(inputs: &Inputs<'_>) -> Suggestion {
     let mut suggestion = Suggestion::default();
-    let mut callers = BTreeMap::<&Workload, Vec<&Workload>>::new();
+    let mut callers = BTreeMap::<&Workload, BTreeMap<&Workload, Vec<&Row>>>::new();
     let mut used = BTreeSet::new();
     let index: BTreeMap<_, _> = inputs
         .intentions
@@ -65,13 +68,27 @@ pub(super) fn suggest(inputs: &Inputs<'_>) -> Suggestion {
         used.extend(intention.map(as_written));
         let uncovered = callers.entry(destination).or_default();
         match inputs.needs_source(row, source, intention) {
-            Ok(is_needed) => uncovered.extend(is_needed.then_some(source)),
-            Err(problem) => suggestion.warnings.push(format!("{}: {problem}", inputs.pair(source, destination))),
+            Ok(true) => uncovered.entry(source).or_default().push(row),
+            Ok(false) => {}
+            Err(problem) => {
+                let port = row.port.filter(|port| !port.is_main).map(|port| port.number);
+                let calls = inputs.pair(source, destination, port.as_slice());
+                suggestion.warnings.push(format!("{calls}: {problem}"));
+            }
         }
     }
+
+    let at_other_ports = inputs.rows.iter().filter(|row| row.port.is_some_and(|port| !port.is_main));
+    let with_other_ports = BTreeSet::from_iter(at_other_ports.filter_map(|row| row.destination.as_ref()));
     for (destination, sources) in callers {
+        let ports = |rows: Vec<&Row>| {
+            let known: Option<Vec<u16>> = rows.iter().map(|row| row.port.map(|port| port.number)).collect();
+            known.filter(|_| with_other_ports.contains(destination)).unwrap_or_default()
+        };
+        let sources = sources.into_iter().map(|(source, rows)| (source, ports(rows))).collect();
         inputs.add_manifest(destination, sources, &mut suggestion);
     }
+
     let allowing = inputs.intentions.iter().filter(|it| it.action.as_deref() != Some("deny") && inputs.is_selected(it));
     let unused: BTreeSet<_> = allowing.map(as_written).filter(|pair| !used.contains(pair)).collect();
     let scope = Scope::new(inputs.datacenter, inputs.namespace.unwrap_or_default());
@@ -94,6 +111,9 @@ impl Inputs<'_> {
             _ if source.service == HIDDEN_PEER => Err("the token cannot read some callers, so they are not covered"),
             _ if !is_service(source) => Err("the proxy had too many callers to name them all, so some are not covered"),
             Some(Some(_)) => Err("an intention denies these calls, and stays as it is"),
+            Some(None) if metrics.denied > 0 && intention.is_some_and(|intention| !intention.ports.is_empty()) => {
+                Err("its source has ports, which do not allow every call, and stays as it is")
+            }
             Some(None) if metrics.audited > 0 || metrics.denied > 0 => {
                 Err("its L7 permissions do not allow every request: find the others with 'kubectl lictor tap'")
             }
@@ -108,12 +128,20 @@ impl Inputs<'_> {
         }
     }
 
-    fn add_manifest(&self, destination: &Workload, mut callers: Vec<&Workload>, suggestion: &mut Suggestion) {
+    /// Each of the `callers` has the ports to allow, or none for all.
+    fn add_manifest(
+        &self,
+        destination: &Workload,
+        mut callers: Vec<(&Workload, Vec<u16>)>,
+        suggestion: &mut Suggestion,
+    ) {
         let Self { datacenter, .. } = *self;
         let resource = manifest::find(self.resources, datacenter, &destination.service);
         // The servers lack a source that was just written, or whose resource is not synced.
-        callers.retain(|it| resource.is_none_or(|resource| !manifest::has_source(datacenter, resource, &it.service)));
-        let sources: Vec<_> = callers.iter().map(|it| it.service.as_str()).collect();
+        callers.retain(|(caller, _)| {
+            resource.is_none_or(|resource| !manifest::has_source(datacenter, resource, &caller.service))
+        });
+        let sources = Vec::from_iter(callers.iter().map(|(caller, ports)| Allow { source: &caller.service, ports }));
         let is_unmanaged = |it: &Intention| {
             it.destination_name.eq_ignore_ascii_case(&destination.service) && it.meta(SOURCE_DATACENTER).is_none()
         };
@@ -127,20 +155,20 @@ impl Inputs<'_> {
             None if sources.is_empty() => return,
             // A new resource would not take over an entry that was written through the API.
             None if self.intentions.iter().any(is_unmanaged) => {
-                return suggestion.warnings.extend(callers.iter().map(|source| {
-                    let create = format!("run -- intention create -allow {} {}", source.service, destination.service);
-                    let pair = self.pair(source, destination);
+                return suggestion.warnings.extend(callers.iter().zip(sources).map(|((source, ports), allow)| {
+                    let create = format!("run -- intention create {} {}", allow.arguments(), destination.service);
+                    let pair = self.pair(source, destination, ports);
                     format!("{pair}: no resource manages these intentions, so run: {}", datacenter.command(&create))
                 }));
             }
             None => self.create(destination, &sources, &suggestion.manifests),
         };
         suggestion.manifests.push(manifest);
-        suggestion.added.extend(callers.iter().map(|source| self.pair(source, destination)));
+        suggestion.added.extend(callers.iter().map(|(source, ports)| self.pair(source, destination, ports)));
     }
 
     /// A new resource, under a name that replaces no other.
-    fn create(&self, destination: &Workload, sources: &[&str], others: &[Value]) -> Value {
+    fn create(&self, destination: &Workload, sources: &[Allow<'_>], others: &[Value]) -> Value {
         let own = Some(&destination.namespace).filter(|it| !it.is_empty());
         let namespace = own.unwrap_or(&self.datacenter.names.namespace);
         let mut created = manifest::create(self.datacenter, namespace, &destination.service, sources);
@@ -167,8 +195,10 @@ impl Inputs<'_> {
             && scope.namespace_of(&intention.destination_name).or_else(owner) == Some(namespace)
     }
 
-    fn pair(&self, source: &Workload, destination: &Workload) -> String {
-        format!("{} => {}", name(source, self.namespace), name(destination, self.namespace))
+    fn pair(&self, source: &Workload, destination: &Workload, ports: &[u16]) -> String {
+        let pair = format!("{} => {}", name(source, self.namespace), name(destination, self.namespace));
+
+        if ports.is_empty() { pair } else { format!("{pair} at {}", some_of(ports)) }
     }
 }
 
@@ -241,6 +271,28 @@ mod tests {
         let db = json!({"destination": {"name": "db"}, "sources": [{"name": "api", "action": "allow"}]});
         assert_eq!(specs, [(&json!("db"), &api), (&json!("db-2"), &db)]);
         assert_eq!((suggestion.unused, suggestion.warnings.len()), (vec!["old => api".to_owned()], 0));
+    }
+
+    #[test]
+    fn sources_get_their_ports_if_the_destination_has_several_and_names_each() {
+        let at = |number: u16| json!({"Port": {"Number": number, "Main": number == 80}});
+        let rows = json!([
+            calls("shop_web", "shop_api", at(80)),
+            calls("shop_web", "shop_api", at(9000)),
+            calls("shop_old", "shop_api", at(80)),
+            calls("shop_old", "shop_api", json!({})),
+            calls("shop_prometheus", "shop_api", at(9102)),
+            calls("shop_api", "shop_db", at(80)),
+        ]);
+
+        let suggestion = run("Kubernetes", false, [rows, json!([]), json!([])]);
+
+        assert_eq!(
+            suggestion.added,
+            ["old => api", "prometheus => api at 9102", "web => api at 80, 9000", "api => db"]
+        );
+        let web = json!({"name": "web", "action": "allow", "ports": [80, 9000]});
+        assert_eq!(suggestion.manifests[0]["spec"]["sources"][2], web);
     }
 
     #[test]

@@ -13,8 +13,9 @@ const NONE: &str = "-";
 pub(super) fn stat(traffic: &Table, kind: Kind) -> String {
     let has_namespaces = traffic.rows.iter().filter_map(subject).any(|end| !end.namespace.is_empty());
     let instance = if has_namespaces { "POD" } else { "NODE" };
-    let shown = [has_namespaces || kind == Kind::Namespaces, kind == Kind::Pods, kind != Kind::Namespaces];
-    let line = |names: [&str; 3], metrics: Vec<String>| {
+    let shown =
+        [has_namespaces || kind == Kind::Namespaces, kind == Kind::Pods, kind != Kind::Namespaces, kind == Kind::Ports];
+    let line = |names: [&str; 4], metrics: Vec<String>| {
         names
             .into_iter()
             .zip(shown)
@@ -24,17 +25,17 @@ pub(super) fn stat(traffic: &Table, kind: Kind) -> String {
             .collect()
     };
     let metrics = ["REQUESTS", "RPS", "SUCCESS", "P50", "P95", "P99", "CONNECTIONS", "MTLS"];
-    let mut lines = vec![line(["NAMESPACE", instance, "SERVICE"], metrics.map(str::to_owned).into())];
+    let mut lines = vec![line(["NAMESPACE", instance, "SERVICE", "PORT"], metrics.map(str::to_owned).into())];
     for (row, end) in traffic.rows.iter().filter_map(|row| Some((row, subject(row)?))) {
         let namespace = if end.namespace.is_empty() { NONE } else { &end.namespace };
-        lines.push(line([namespace, pod(end), &marked(short_name(end), end, row)], metric_cells(row)));
+        lines.push(line([namespace, pod(end), &marked(short_name(end), end, row), &port(row)], metric_cells(row)));
     }
     table(&lines)
 }
 
 /// Services of `namespace` are shown without it.
 pub(super) fn edges(traffic: &Table, namespace: Option<&str>) -> String {
-    let head = ["SOURCE", "DESTINATION", "SECURITY", "ALLOWED", "AUDITED", "DENIED", "FAILED", "LAST SEEN"];
+    let head = ["SOURCE", "DESTINATION", "PORT", "SECURITY", "ALLOWED", "AUDITED", "DENIED", "FAILED", "LAST SEEN"];
     let lines = traffic.rows.iter().map(|row| {
         let [source, destination] = [&row.source, &row.destination]
             .map(|end| end.as_ref().map(|it| marked(&name(it, namespace), it, row)).unwrap_or_default());
@@ -44,6 +45,7 @@ pub(super) fn edges(traffic: &Table, namespace: Option<&str>) -> String {
         vec![
             source,
             destination,
+            port(row),
             if row.mtls_share > 0.0 { "mTLS" } else { "plain text" }.to_owned(),
             metrics.calls.saturating_sub(metrics.denied).saturating_sub(metrics.audited).to_string(),
             decided(metrics.audited),
@@ -87,6 +89,10 @@ pub(crate) fn age(duration: Duration) -> String {
 /// The pod's name, or the node's on a machine.
 pub(super) fn pod(end: &Workload) -> &str {
     end.node.rsplit_once('.').filter(|(_, namespace)| *namespace == end.namespace).map_or(&end.node, |(pod, _)| pod)
+}
+
+fn port(row: &Row) -> String {
+    row.port.map_or_else(|| NONE.to_owned(), |port| port.number.to_string())
 }
 
 fn marked(name: &str, end: &Workload, row: &Row) -> String {

@@ -34,7 +34,7 @@ impl Trace<'_> {
             let parts = field.strip_prefix("Sources[").and_then(|rest| rest.split_once("]."));
             parts.is_some_and(|(source, field)| {
                 sources.iter().any(|it| it.eq_ignore_ascii_case(source))
-                    && (field == "Action" || field.starts_with("Permissions"))
+                    && (field == "Action" || field.starts_with("Permissions") || field.starts_with("Port"))
             })
         };
         let line = |change: &Change| {

@@ -50,7 +50,7 @@ impl Trace<'_> {
         }
 
         if let Some(port) = call.extra_port.filter(|_| !guards.authorizers.is_empty()) {
-            let message = format!("{service} has an authorizer, which denies port {port}: only the main port has HTTP");
+            let message = format!("{service} has an authorizer, which denies port {port}: it reads only the main port");
             return Err(Check::failed(STEP, message, "make the port a service of its own").into());
         }
         if call.extra_port.is_none() && protocol.is_http() && matches!(backend.payload, Payload::Tls) {
@@ -58,6 +58,8 @@ impl Trace<'_> {
             return Err(Check::failed(STEP, message, "dial http:// instead; the sidecars encrypt the call").into());
         }
 
+        // At any other port, a rate limit counts connections.
+        let protocol = if call.extra_port.is_none() { protocol } else { Protocol::Tcp };
         for limit in &guards.rate_limits {
             let message = format!("each instance of {service} admits {}", describe(limit, protocol));
             self.record(Check::warning(STEP, message, "if calls exceed it, raise rateLimits in the ServiceDefaults"))?;
@@ -69,7 +71,7 @@ impl Trace<'_> {
     }
 
     /// The guards and the protocol that the config entries give `service`.
-    async fn guards(&self, service: &str, datacenter: &str) -> Result<(Guards, Protocol)> {
+    pub(super) async fn guards(&self, service: &str, datacenter: &str) -> Result<(Guards, Protocol)> {
         let query = [("dc", datacenter)];
         let path = format!("/v1/config/service-defaults/{}", encode_path(service));
         let (own, global) = tokio::try_join!(

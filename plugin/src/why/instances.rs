@@ -85,7 +85,21 @@ impl Instance {
         of_node.is_some_and(|it| it == "true") || self.service["Meta"][ANY_PORT_META] == "true"
     }
 
-    fn address(&self) -> Option<IpAddr> {
+    /// The main port of its application.
+    pub(super) fn main_port(&self) -> u16 {
+        let port = self.service["Proxy"]["LocalServicePort"].as_u64().and_then(|port| u16::try_from(port).ok());
+        port.unwrap_or_default()
+    }
+
+    /// False for a pod whose sidecar is too old for the ports of intentions. Only a proxy's instance shows that.
+    pub(super) fn knows_ports(&self) -> bool {
+        let features = self.service["Meta"]["lictor-proxy-features"].as_str().unwrap_or_default();
+        let is_sidecar = self.pod().is_some() && self.service["Kind"] == "connect-proxy";
+
+        !is_sidecar || features.split(',').any(|feature| feature == "ports")
+    }
+
+    pub(super) fn address(&self) -> Option<IpAddr> {
         self.service["Address"].as_str().filter(|it| !it.is_empty()).unwrap_or(&self.node.address).parse().ok()
     }
 
@@ -140,9 +154,8 @@ impl Trace<'_> {
             return Ok(vec![backend]);
         }
         let mut backends = Vec::new();
-        // Only the main port carries HTTP.
-        let payload = if call.extra_port.is_none() { &self.payload } else { &Payload::Unknown };
-        for Resolver { targets, payload } in chain::resolvers(&chain, payload) {
+        let resolve = if call.extra_port.is_none() { chain::resolvers } else { chain::default_resolvers };
+        for Resolver { targets, payload } in resolve(&chain, &self.payload) {
             let mut chosen: Option<Backend> = None;
             let last = targets.last().copied();
             for id in targets {

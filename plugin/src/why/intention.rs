@@ -1,20 +1,23 @@
 //! The step `intention`: whether the destination admits the caller, and its request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_crds::v1alpha1::Decision;
 use lictor_proxy::inbound::dry_run;
 use lictor_proxy_config::intentions::{Fallback, ListedIntention, from_listing};
 use lictor_proxy_config::{InboundSettings, Normalization};
 use lictor_types::intention::{AUDIT_SOURCE, IntentionPermission, WILDCARD, decide};
+use lictor_types::intention_ports::{self, PortRule};
 use lictor_types::{Action, Intention, intention_jwt};
 use serde_json::{Value, json};
 
+use super::declared_ports::Arrival;
 use super::instances::{Backend, Instance};
 use super::request::Payload;
 use super::route::Call;
 use super::{Step, Trace};
 use crate::checks::{Check, Outcome};
+use crate::output::some_of;
 use crate::{Error, Result};
 
 pub(super) const STEP: &str = "intention";
@@ -38,15 +41,27 @@ impl Trace<'_> {
             }
             Some(Intention { source: rule, destination, .. }) => {
                 let name = format!("the intention {}", pair(&rule.name, destination));
-                let Some(action) = rule.action_of_all() else {
-                    let mut check = self.check_permissions(&name, &rule.permissions, call, backend, is_audited).await?;
+                let check = match (rule.port_rule(), call.extra_port) {
+                    (Some(ports), _) => {
+                        Some(Box::pin(self.check_ports(&name, &ports, call, backend, is_audited)).await?)
+                    }
+                    _ if rule.permissions.is_empty() => None,
+                    (None, Some(port)) => {
+                        let message = format!("{name} has L7 permissions without ports, which deny port {port}");
+                        Some(Check::failed(STEP, message, "give its source ports, or action: allow instead"))
+                    }
+                    (None, None) => Some(self.check_permissions(&name, &rule.permissions, backend, is_audited).await?),
+                };
+                if let Some(mut check) = check {
                     if check.result == Outcome::Failed {
                         check.message += &Box::pin(self.last_change(backend, deciding)).await;
+                    } else {
+                        self.require_http(&check.message, &intentions, call, backend).await?;
                     }
                     return self.record(check);
-                };
+                }
 
-                let is_allowed = action == Action::Allow;
+                let is_allowed = rule.action == Action::Allow;
                 (is_allowed, format!("{name} {} the call", if is_allowed { "allows" } else { "denies" }))
             }
         };
@@ -56,17 +71,94 @@ impl Trace<'_> {
                 intention.destination.eq_ignore_ascii_case(destination) && intention.source.name != AUDIT_SOURCE
             });
             let message = message + &Box::pin(self.last_change(backend, deciding)).await;
-            return Err(self.denied(message, backend, has_entry).await?.into());
+            return Err(self.denied(message, backend, call.extra_port, has_entry).await?.into());
         }
 
-        let has_permissions = intentions.iter().any(|intention| !intention.source.permissions.is_empty());
-        if has_permissions && call.extra_port.is_none() && matches!(backend.payload, Payload::Tls) {
-            let message = format!("{message}, but the service accepts only HTTP, because another one has permissions");
-            return Err(Check::failed(STEP, message, "dial http:// instead; the sidecars encrypt the call").into());
-        }
+        self.require_http(&message, &intentions, call, backend).await?;
 
         let only_audited = matched.is_none() && is_audited;
         self.record(if only_audited { Check::warning(STEP, message, SUGGEST) } else { Check::ok(STEP, message) })
+    }
+
+    /// Stops an `allowed` call that is not HTTP, at a port where the permissions of another source need that.
+    async fn require_http(&self, allowed: &str, intentions: &[Intention], call: &Call, backend: &Backend) -> Step<()> {
+        if !matches!(backend.payload, Payload::Tls) {
+            return Ok(());
+        }
+
+        let sources = || intentions.iter().map(|intention| &intention.source);
+        let mut needs_http = call.extra_port.is_none() && sources().any(|source| !source.permissions.is_empty());
+        let rules = sources().filter_map(|source| source.port_rule()).filter(|rule| !rule.permissions.is_empty());
+        let selectors = Vec::from_iter(rules.flat_map(|rule| rule.ports));
+        if !needs_http && !selectors.is_empty() {
+            for arrival in self.arrivals(call, backend).await? {
+                needs_http |= arrival.is_among(&selectors) == Some(true)
+                    && self.is_http(&arrival, call, backend).await? == Some(true);
+            }
+        }
+
+        if needs_http {
+            let message = format!("{allowed}, but the service accepts only HTTP, because another one has permissions");
+            return Err(Check::failed(STEP, message, "dial http:// instead; the sidecars encrypt the call").into());
+        }
+        Ok(())
+    }
+
+    /// Whether the called port is declared to have HTTP. `None` if the user may not read that.
+    async fn is_http(&self, arrival: &Arrival, call: &Call, backend: &Backend) -> Result<Option<bool>> {
+        if call.extra_port.is_some() {
+            return Ok(arrival.declared.as_ref().map(|declared| declared.http.contains(&arrival.port)));
+        }
+
+        let (_, protocol) = self.guards(&backend.service, &backend.datacenter).await?;
+        Ok(Some(protocol.is_http()))
+    }
+
+    /// The first instance that denies the call decides, because any may get it.
+    async fn check_ports(
+        &self,
+        name: &str,
+        PortRule { ports, permissions, .. }: &PortRule,
+        call: &Call,
+        backend: &Backend,
+        is_audited: bool,
+    ) -> Result<Check> {
+        let listed = intention_ports::describe(ports);
+        let arrivals = self.arrivals(call, backend).await?;
+        let mut is_certain = true;
+
+        for arrival in &arrivals {
+            let port = arrival.port;
+            if !arrival.knows_ports {
+                let message = format!("{name} has ports, so a sidecar of 0.5.0 or earlier denies the call");
+                return Ok(Check::failed(STEP, message, "restart the destination's pods"));
+            }
+
+            let is_open = arrival.is_among(ports);
+            if is_open == Some(false) {
+                let message =
+                    format!("{name} denies port {port}: it has the ports {listed}{}", arrival.unresolved(ports));
+                return Ok(Check::failed(STEP, message, format!("add {port} to the ports of its source")));
+            }
+
+            let can_apply =
+                if permissions.is_empty() { Some(true) } else { self.is_http(arrival, call, backend).await? };
+            if can_apply == Some(false) {
+                let message = format!("{name} has L7 permissions, which deny port {port}: it is not declared as HTTP");
+                return Ok(Check::failed(STEP, message, "declare the port's protocol, or use action: allow instead"));
+            }
+            is_certain &= is_open.is_some() && can_apply.is_some();
+        }
+
+        let port = some_of(BTreeSet::from_iter(arrivals.iter().map(|arrival| arrival.port)));
+        if !is_certain {
+            let message = format!("{name} has the ports {listed}, and what the pods declare for port {port} is hidden");
+            return Ok(Check::warning(STEP, message, "run this command as a user who may read the destination's pods"));
+        }
+        if permissions.is_empty() {
+            return Ok(Check::ok(STEP, format!("{name} allows the call at port {port}")));
+        }
+        self.check_permissions(&format!("{name} at port {port}"), permissions, backend, is_audited).await
     }
 
     /// Of another namespace's service, a viewer gets only those that match the caller.
@@ -93,16 +185,10 @@ impl Trace<'_> {
         &self,
         name: &str,
         permissions: &[IntentionPermission],
-        call: &Call,
         backend: &Backend,
         is_audited: bool,
     ) -> Result<Check> {
         let allows_others = self.is_default_allow() || is_audited;
-        if let Some(port) = call.extra_port {
-            let message = format!("{name} has L7 permissions, which deny port {port}: only the main port carries HTTP");
-            let fix = "replace the permissions by action: allow, or make the port a service of its own";
-            return Ok(Check::failed(STEP, message, fix));
-        }
         let rules = permissions.iter().map(|it| format!("\n{}", describe(it))).collect::<String>();
         let rules = format!("{rules}\n{} all others", verb(allows_others));
         let mut head = match &backend.payload {

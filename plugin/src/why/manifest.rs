@@ -8,13 +8,21 @@ use super::intention::STEP;
 use crate::Result;
 use crate::checks::Check;
 use crate::cluster::false_condition;
-use crate::intentions::manifest;
+use crate::intentions::manifest::{self, Allow};
 use crate::naming::Scope;
 
 impl Trace<'_> {
-    /// The finding for a denial, with the fix that fits whatever manages the destination's intentions.
-    pub(super) async fn denied(&self, message: String, backend: &Backend, has_entry: bool) -> Result<Check> {
+    /// The finding for a denial, with the fix that fits whatever manages the destination's intentions. The fix
+    /// allows only `port`, if that is given.
+    pub(super) async fn denied(
+        &self,
+        message: String,
+        backend: &Backend,
+        port: Option<u16>,
+        has_entry: bool,
+    ) -> Result<Check> {
         let (source, destination) = (self.source, backend.service.as_str());
+        let allow = Allow { source, ports: port.as_slice() };
         let owner = backend.instances.iter().find_map(Instance::pod).map(|(_, namespace)| namespace);
         let namespace = match self.scope.is_namespaced {
             true => self.scope.namespace_of(destination),
@@ -37,18 +45,18 @@ impl Trace<'_> {
                 return Ok(Check::failed(STEP, message, "correct what that message names"));
             }
             let check = Check::failed(STEP, message, format!("change {name} to this"));
-            return Ok(check.with_manifest(&manifest::amend(self.datacenter, resource, &[source])));
+            return Ok(check.with_manifest(&manifest::amend(self.datacenter, resource, &[allow])));
         }
         // The operator expands a namespace's wildcard into an entry for each service.
         let may_be_expanded =
             self.scope.is_namespaced && resources.iter().any(|it| it.data["spec"]["destination"]["name"] == "*");
         // A new resource would not take over an entry that was written through the API.
         if has_entry && !may_be_expanded {
-            let create = format!("run -- intention create -replace -allow {source} {destination}");
+            let create = format!("run -- intention create -replace {} {destination}", allow.arguments());
             let check = Check::failed(STEP, message, "no resource manages these intentions, so use the API");
             return Ok(check.with_command(self.datacenter.command(&create)));
         }
-        let created = manifest::create(self.datacenter, namespace, destination, &[source]);
+        let created = manifest::create(self.datacenter, namespace, destination, &[allow]);
         Ok(Check::failed(STEP, message, "apply this manifest").with_manifest(&created))
     }
 }

@@ -260,7 +260,10 @@ impl Registrations {
             name,
             address: self.address.to_string(),
             port,
-            meta: self.any_port_meta(spec).chain([(FEATURES_KEY.into(), "http,traffic,peers,guards".into())]).collect(),
+            meta: self
+                .any_port_meta(spec)
+                .chain([(FEATURES_KEY.into(), "http,traffic,peers,guards,ports".into())])
+                .collect(),
             // Check the application, not the proxy: callers select by the proxy instance, which is useless without its
             // application. The node's health covers the proxy itself.
             check: Some(self.check(spec, "application behind the proxy")),

@@ -130,6 +130,7 @@ fn to_service(table: &Table, port: &ServicePort, options: &RowOptions, preferred
         }
         let mut call = ServiceCall::to(service.clone());
         (call.port, call.selected) = (extra_port, Some(selected));
+        call.is_http_port = extra_port.is_some() && options.http_ports.contains(&port.port);
         return Route::Service(call);
     }
     let peers = port.groups.iter().flat_map(|group| {

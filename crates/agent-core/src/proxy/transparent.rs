@@ -4,7 +4,7 @@
 use lictor_types::intention::{WILDCARD, decide};
 use lictor_types::query::IntentionMatch;
 use lictor_types::service::Upstream;
-use lictor_types::{Action, Answer, NodeService, Query};
+use lictor_types::{Action, Answer, Intention, NodeService, Query};
 
 use super::state::{ProxyState, carried, is_dialled};
 use super::subscription::Subscription;
@@ -40,8 +40,10 @@ impl ProxyState {
         };
         let own = proxy.proxy.destination_service_name.as_str();
         let may_call = move |service: &str| match decide(intentions, own, service) {
-            // An L7 intention may allow some requests.
-            Some(intention) => intention.source.action_of_all() != Some(Action::Deny),
+            // An L7 intention may allow some requests, and one with ports some calls.
+            Some(Intention { source, .. }) => {
+                source.action_of_all() != Some(Action::Deny) || source.port_rule().is_some()
+            }
             None => default_allow,
         };
         let is_named = move |service: &str| {

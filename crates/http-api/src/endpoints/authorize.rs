@@ -6,7 +6,7 @@ use lictor_config::decode::{self, Names};
 use lictor_identity::SpiffeId;
 use lictor_types::intention::{Action, decide};
 use lictor_types::query::IntentionMatch;
-use lictor_types::{Answer, ApiError, Intention, Query, Requirement, Resource};
+use lictor_types::{Answer, ApiError, Intention, Query, Requirement, Resource, intention_ports};
 use serde::{Deserialize, Serialize};
 
 use crate::body::JsonBody;
@@ -64,7 +64,11 @@ fn reason(intention: &Intention) -> String {
     let source = &intention.source;
     let (layer, says) = match source.action_of_all() {
         Some(Action::Allow) => ("L4", "Action: ALLOW".to_owned()),
-        Some(Action::Deny) => ("L4", "Action: DENY".to_owned()),
+        Some(Action::Deny) => match source.port_rule() {
+            // The request names no port.
+            Some(rule) => ("L4", format!("Ports: {}", intention_ports::describe(&rule.ports))),
+            None => ("L4", "Action: DENY".to_owned()),
+        },
         None => ("L7", format!("Permissions: {}", source.permissions.len())),
     };
     format!(

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 
 use axum::response::IntoResponse;
 use http::header;
-use lictor_config::config_entry::settle_action;
+use lictor_config::config_entry::{confine, settle_action, take_ports};
 use lictor_config::decode::{self, Names};
 use lictor_peering::PeeredIntentions;
 use lictor_rpc::relay;
 use lictor_types::command::{IntentionDelete, IntentionUpsert};
 use lictor_types::intention::{AUDIT_SOURCE, Action, ID_META_KEY, IntentionPermission};
+use lictor_types::intention_ports::PortSelector;
 use lictor_types::query::{IntentionMatch, IntentionQuery};
 use lictor_types::{
     Answer, ApiError, CaRoots, Command, Intention, Query, QueryOptions, ServiceIntentions, SourceIntention,
@@ -125,6 +126,8 @@ pub(crate) struct IntentionBody {
     source_type: String,
     action: Action,
     permissions: Vec<IntentionPermission>,
+    #[serde(skip)]
+    ports: Vec<PortSelector>,
     pub(crate) meta: BTreeMap<String, String>,
 }
 
@@ -133,8 +136,10 @@ impl IntentionBody {
     /// The body is not an intention, or has no valid action or permissions.
     pub(crate) fn read(body: &JsonBody) -> Result<Self, ApiError> {
         let mut written = decode::parse(&body.0)?;
+        let ports = take_ports(&mut written, "")?;
         settle_action(&mut written, "")?;
-        decode::from_value(written, Names::AnyCase)
+
+        Ok(Self { ports, ..decode::from_value(written, Names::AnyCase)? })
     }
 }
 
@@ -163,7 +168,7 @@ async fn settle_meta(
     let query = Query::ServiceIntentions(destination.to_owned());
     let read = ctx.datacenter().read(&ctx.credential, query, QueryOptions::default()).await?;
     if let Answer::ServiceIntentions(Some(entry)) = read.answer {
-        if entry.sources.iter().any(|it| it.name.eq_ignore_ascii_case(source) && it.own_meta == *meta) {
+        if entry.sources.iter().any(|stored| stored.name.eq_ignore_ascii_case(source) && stored.user_meta() == *meta) {
             return Ok(());
         }
         if entry.meta == *meta {
@@ -202,12 +207,14 @@ fn upsert(source: String, destination: String, body: IntentionBody) -> Result<Co
     if !body.source_type.is_empty() && body.source_type != "consul" {
         return Err(ApiError::failed("SourceType must be set to 'consul'").into());
     }
-    let source = SourceIntention {
+    let mut source = SourceIntention {
         permissions: body.permissions,
         description: body.description,
         own_meta: body.meta,
         ..SourceIntention::new(source, body.action)
     };
+    confine(&mut source, body.ports, &destination, "")?;
+
     Ok(Command::IntentionUpsert(IntentionUpsert { destination, source }))
 }
 
@@ -339,6 +346,30 @@ mod tests {
         *tested.fake.reads.lock() = vec![at(5, Answer::Intention(Some(intention)))];
         let shown = tested.get(EXACT).await.body;
         assert!(shown.contains(permissions) && !shown.contains("\"Action\":\"deny\""), "{shown}");
+    }
+
+    #[tokio::test]
+    async fn intention_with_ports_round_trips() {
+        let tested = Tested::responding(at(5, Answer::Intentions(Vec::new())));
+        let write = async |body: &str| {
+            assert_eq!(tested.call("PUT", EXACT, body).await.body, "true", "{body}");
+            let written = tested.fake.asked.lock().writes.remove(0).1;
+            let Command::IntentionUpsert(upsert) = written else { panic!("no intention") };
+            upsert.source
+        };
+        let source = write(r#"{"Action":"allow","Ports":["http",9102]}"#).await;
+        let (index, meta) = (lictor_types::Index(1), source.own_meta.clone());
+        let intention = Intention {
+            destination: "api".into(),
+            source: source.clone(),
+            create_index: index,
+            modify_index: index,
+            meta,
+        };
+
+        let shown = serde_json::to_string(&intention).unwrap();
+        assert!(shown.contains(r#""consul","Ports":["http",9102],"Precedence":0,"CreatedAt""#), "{shown}");
+        assert_eq!(write(&shown).await, source);
     }
 
     #[tokio::test]

@@ -18,7 +18,9 @@ pub(crate) async fn read(ctx: ReadContext) -> HandlerResult {
     let (query, group_by) = parse(&ctx.params)?;
     let observation = ctx.datacenter().traffic(&ctx.credential, TrafficCall::Read(query)).await?;
     let is_filtered = observation.is_filtered;
-    ctx.json_list(&Table::of(observation, group_by), is_filtered)
+    let group = if ctx.params.has("ports") { Table::by_port } else { Table::of };
+
+    ctx.json_list(&group(observation, group_by), is_filtered)
 }
 
 /// `PUT /v1/internal/traffic`: a summary of `lictor connect proxy`.

@@ -42,6 +42,11 @@ pub(crate) async fn detect<T>(client: &mut Stream, connect: Boxed<'_, Option<(St
     Detected::Bytes(Some((server, held)))
 }
 
+/// Whether the client addresses a forward proxy.
+pub(crate) fn is_tunnel(client: &Stream) -> bool {
+    client.peeked().starts_with(b"CONNECT ")
+}
+
 /// `None` if the client stays silent.
 async fn is_http(client: &mut Stream) -> Option<bool> {
     let reading = async {

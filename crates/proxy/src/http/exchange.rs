@@ -11,6 +11,7 @@ use hyper::{StatusCode, Version};
 use lictor_identity::SpiffeId;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, Rng};
+use lictor_types::traffic::CalledPort;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task;
@@ -116,16 +117,16 @@ impl Timeouts {
 
 /// Authorizes a request in progress again, after the rules have changed.
 pub(crate) trait Reauthorize: Send + Sync {
-    /// Whether `caller` may continue the request `head`.
-    fn allows(&self, caller: &SpiffeId, head: &Head) -> bool;
+    /// Whether `caller` may continue the request `head` at `port`.
+    fn allows(&self, caller: &SpiffeId, port: CalledPort, head: &Head) -> bool;
 }
 
 /// What applies to an exchange for its lifetime.
 #[derive(Default)]
 pub(crate) struct RequestPolicy {
     pub(crate) timeouts: Timeouts,
-    /// The rules that replace those which allowed the request. The request ends when one of them denies it.
-    pub(crate) rule_updates: Option<watch::Receiver<Arc<dyn Reauthorize>>>,
+    /// The rules that replace those which allowed the request, and its port. It ends when one of them denies it.
+    pub(crate) rule_updates: Option<(watch::Receiver<Arc<dyn Reauthorize>>, CalledPort)>,
     pub(crate) log: Option<Arc<AccessLog>>,
 }
 
@@ -356,13 +357,13 @@ impl Exchange {
 
     /// Fires when a change of the rules denies the request.
     pub(crate) fn denial(self: &Arc<Self>) -> Interrupt {
-        let Some(mut updates) = self.policy.rule_updates.clone() else { return Interrupt(None) };
+        let Some((mut updates, port)) = self.policy.rule_updates.clone() else { return Interrupt(None) };
         let exchange = Arc::clone(self);
         Interrupt(Some(Box::pin(async move {
             let Some(caller) = &exchange.client.identity else { return pending().await };
             while updates.changed().await.is_ok() {
                 let rules = Arc::clone(&updates.borrow_and_update());
-                if !rules.allows(caller, &exchange.head) {
+                if !rules.allows(caller, port, &exchange.head) {
                     tracing::info!(peer = %caller, "ended request that is now denied");
                     return Failure::Denied;
                 }

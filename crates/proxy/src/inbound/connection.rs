@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_identity::SpiffeId;
+use lictor_types::traffic::CalledPort;
 use tokio::time::Instant;
 
 use super::addresses::Reach;
@@ -25,7 +26,7 @@ use super::listener::{Inbound, Listener};
 use super::mesh_ports::Port;
 use super::opening::Opening;
 use super::screen::Screened;
-use crate::http::detect::{Detected, detect};
+use crate::http::detect::{Detected, detect, is_tunnel};
 use crate::http::exchange::{Client, Outcome};
 use crate::http::hand_back::session_secret;
 use crate::http::server::{HEAD_MAX, Server};
@@ -64,16 +65,16 @@ impl Inbound {
 
         self.intentions.peer = accepted.cluster.take();
         loop {
-            let verdict = self.intentions.authorize(&accepted.peer);
+            let verdict = self.intentions.authorize(&accepted.peer, self.called(accepted.port));
             // A clone, so that `self.intentions` still reports any change since the verdict.
             let rules = self.intentions.clone().current().unwrap_or_default();
             let is_audited = verdict == Ok(Access::Audited);
-            let is_http_service = accepted.port == Port::Main && rules.settings.protocol.is_http();
+            let is_http_port = self.is_http(accepted.port, &rules);
 
             let detected = tokio::select! {
                 biased;
                 () = self.ended() => return,
-                detected = Box::pin(self.detect(&mut accepted, caller, &rules, verdict, is_http_service)) => detected,
+                detected = Box::pin(self.detect(&mut accepted, caller, &rules, verdict, is_http_port)) => detected,
             };
             let application = match detected {
                 Detected::Http => return Box::pin(self.serve_http(accepted, caller, rules, shared)).await,
@@ -83,7 +84,7 @@ impl Inbound {
             };
 
             drop(rules);
-            let is_clean = Box::pin(self.relay(&mut accepted, application, caller, is_http_service, is_audited)).await;
+            let is_clean = Box::pin(self.relay(&mut accepted, application, caller, is_http_port, is_audited)).await;
             drop(permits);
             if !is_clean || !accepted.stream.become_idle() {
                 return;
@@ -101,32 +102,43 @@ impl Inbound {
         caller: SocketAddr,
         rules: &Rules,
         verdict: Result<Access, String>,
-        is_http_service: bool,
+        is_http_port: bool,
     ) -> Detected<()> {
+        let port = self.called(accepted.port);
         // Each request gets its own verdict, and a denied one a response.
-        if is_http_service && (rules.needs_http || verdict.is_err()) {
-            return Detected::Http;
-        }
+        let needs_http = is_http_port && (rules.needs_http(port) || verdict.is_err());
+        // A rate limit counts the requests at an HTTP main port, and the connections at any other.
+        let is_counted = !(is_http_port && port.is_main)
+            && (verdict.is_ok() || is_http_port && rules.has_permissions(&accepted.peer, port));
 
         let call = self.call(caller, Some(&accepted.peer), accepted.port);
-        let denial = match (verdict, &rules.guarding) {
-            (Err(reason), _) => Some(reason),
-            // A rate limit counts the requests of an HTTP service, and the connections of any other.
-            (Ok(_), Guarding::By(guard)) if !is_http_service && !guard.admits_connection() => {
+        let denial = match &rules.guarding {
+            Guarding::By(guard) if is_counted && !guard.admits_connection() => {
                 Some("the service's rate limit is exceeded".into())
             }
-            (Ok(_), _) => None,
+            _ if needs_http => return Detected::Http,
+            _ => verdict.err(),
         };
         if let Some(reason) = denial {
             count(&self.counters.denied);
             tracing::info!(service = %self.service, peer = %accepted.peer, %caller, reason, "inbound connection denied");
             call.record(FailureCause::Denied, &reason);
-            self.reject(call, Rejection::Denied);
+            self.reject(call, accepted.port, Rejection::Denied);
             return Detected::Bytes(None);
         }
 
-        let connect = Box::pin(self.connect(call, accepted.port, rules.settings.connect_timeout));
-        if is_http_service { detect(&mut accepted.stream, connect).await } else { Detected::Bytes(connect.await) }
+        let connect = |port| Box::pin(self.connect(call, port, rules.settings.connect_timeout));
+        if !is_http_port {
+            return Detected::Bytes(connect(accepted.port).await);
+        }
+
+        match detect(&mut accepted.stream, connect(accepted.port)).await {
+            // The port of a forward proxy is often named like HTTP.
+            Detected::Http if !port.is_main && is_tunnel(&accepted.stream) => {
+                Detected::Bytes(connect(accepted.port).await)
+            }
+            detected => detected,
+        }
     }
 
     /// Connects to the application for a TCP connection. Counts and logs a failure.
@@ -150,7 +162,7 @@ impl Inbound {
         match connected {
             Ok(application) => Some((application, ())),
             Err(error) => {
-                self.report_unreachable(call, &error);
+                self.report_unreachable(call, port, &error);
                 None
             }
         }
@@ -170,21 +182,24 @@ impl Inbound {
         self.application.dial(port, Reach::All, limit).await.map(Stream::from)
     }
 
-    pub(super) fn report_unreachable(&self, call: InboundCall<'_>, error: &io::Error) {
+    pub(super) fn report_unreachable(&self, call: InboundCall<'_>, port: Port, error: &io::Error) {
         count(&self.counters.unreachable);
         call.report_unreachable(error);
-        self.reject(call, Rejection::Unreachable);
+        self.reject(call, port, Rejection::Unreachable);
     }
 
     /// Counts a connection that is not carried for its caller. One that has not authenticated counts at its own proxy.
-    fn reject(&self, call: InboundCall<'_>, rejection: Rejection) {
+    fn reject(&self, call: InboundCall<'_>, port: Port, rejection: Rejection) {
         if let Some(identity) = call.identity {
-            self.edge(identity).reject(rejection, &call.caller);
+            self.edge(identity, port).reject(rejection, &call.caller);
         }
     }
 
-    fn edge(&self, caller: &SpiffeId) -> Arc<EdgeMetrics> {
-        edge_of(&self.counters, self.service.as_str(), caller, self.intentions.peer.as_deref())
+    fn edge(&self, caller: &SpiffeId, port: Port) -> Arc<EdgeMetrics> {
+        // A caller that tries every port must not get a series for each.
+        let declared = matches!(port, Port::Main | Port::Named(_)).then(|| self.called(port));
+
+        edge_of(&self.counters, self.service.as_str(), declared, caller, self.intentions.peer.as_deref())
     }
 
     pub(super) fn call<'a>(
@@ -203,6 +218,14 @@ impl Inbound {
         }
     }
 
+    fn called(&self, port: Port) -> CalledPort {
+        if port == Port::Main { CalledPort::main(self.main_port) } else { CalledPort::other(self.number(port)) }
+    }
+
+    pub(super) fn is_http(&self, port: Port, rules: &Rules) -> bool {
+        matches!(port, Port::Main | Port::Named(_)) && rules.is_http(self.called(port))
+    }
+
     /// Copies bytes until both sides have closed, the peer is denied, or the proxy ends its connections. Returns whether
     /// both have closed.
     async fn relay(
@@ -210,7 +233,7 @@ impl Inbound {
         accepted: &mut Accepted,
         mut application: Stream,
         caller: SocketAddr,
-        is_http_service: bool,
+        is_http_port: bool,
         is_audited: bool,
     ) -> bool {
         let Accepted { ref mut stream, ref peer, port, .. } = *accepted;
@@ -218,23 +241,19 @@ impl Inbound {
         let began = Instant::now();
 
         count(&self.counters.carried);
-        if is_http_service {
+        if is_http_port {
             count(&self.counters.not_http);
         }
-        let mut connection = self.edge(peer).open_tcp(Some(caller));
+        let mut connection = self.edge(peer, port).open_tcp(Some(caller));
         if is_audited {
             connection.mark_audited();
         }
 
-        let opaque = match port {
-            Port::Main if is_http_service => Opaque::Undetected,
-            Port::Main => Opaque::TcpService,
-            _ => Opaque::OtherPort,
-        };
+        let opaque = if is_http_port { Opaque::Undetected } else { Opaque::TcpPort };
         let mut is_denied = false;
         let cut = async {
             tokio::select! {
-                reason = intentions.until_denied(peer, opaque) => {
+                reason = intentions.until_denied(peer, self.called(port), opaque) => {
                     is_denied = true;
                     tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that is now denied");
                     self.call(caller, Some(peer), port).record(FailureCause::Denied, &reason);
@@ -244,7 +263,7 @@ impl Inbound {
         };
 
         // An HTTP application would trust a certificate header in these bytes, which no proxy has checked.
-        let mut screened = Screened::new(stream, is_http_service);
+        let mut screened = Screened::new(stream, is_http_port);
         let (end, (received, sent)) =
             connection.copy_counted((&mut screened, &mut application), &self.counters.traffic, None, cut).await;
 
@@ -282,13 +301,15 @@ impl Inbound {
     }
 
     async fn serve_http(&self, accepted: Accepted, caller: SocketAddr, rules: Arc<Rules>, shared: &Listener) {
-        let Accepted { stream, own, peer, .. } = accepted;
+        let Accepted { stream, own, peer, port, .. } = accepted;
         count(&self.counters.carried);
-        let edge = self.edge(&peer);
+        let edge = self.edge(&peer, port);
+        let port = self.called(port);
         let _connection = Arc::clone(&edge).open_http();
 
         let handler = Authorizer::new(
-            Arc::clone(&shared.application),
+            self.application_at(port, &rules, shared),
+            port,
             self.intentions.clone(),
             self.drain.clone(),
             edge,
@@ -303,7 +324,7 @@ impl Inbound {
             head_max: rules.settings.max_headers_kb.map_or(HEAD_MAX, |limit| limit as usize * 1024),
         };
 
-        let refusing = pin!(self.refusing_requests(rules.settings.max_headers_kb));
+        let refusing = pin!(self.refusing_requests(port, rules.settings.max_headers_kb));
         let ended = pin!(self.ended());
         // The connection may outlive many rules and certificates.
         drop((rules, own));
@@ -330,12 +351,16 @@ impl Inbound {
     }
 
     /// Completes when a caller should send its next requests to another instance.
-    async fn refusing_requests(&self, max_headers_kb: Option<u32>) {
+    async fn refusing_requests(&self, port: CalledPort, max_headers_kb: Option<u32>) {
+        // Callers pool a connection indefinitely. It retains its first limit, and would reach a port that no Service
+        // names any more.
+        let is_outdated =
+            |rules: &Rules| rules.settings.max_headers_kb != max_headers_kb || !(port.is_main || rules.is_http(port));
+
         tokio::select! {
-            // A connection retains its first limit, and callers pool it indefinitely.
-            () = self.intentions.until_head_limit_changes(max_headers_kb) => {}
+            () = self.intentions.until(is_outdated) => {}
             () = self.drain.ends_requests() => {}
-            () = self.ports.closed(self.main_port), if self.application.socket(self.main_port).is_none() => {}
+            () = self.ports.closed(port.number), if self.application.socket(port.number).is_none() => {}
         }
     }
 

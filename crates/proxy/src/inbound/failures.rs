@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use lictor_identity::SpiffeId;
 use lictor_peering::mesh::{target_datacenter, target_key};
-use lictor_types::traffic::{Direction, Edge};
+use lictor_types::traffic::{CalledPort, Direction, Edge};
 
 use crate::telemetry::{Counters, EdgeMetrics, FailureCause};
 
@@ -36,17 +36,23 @@ impl InboundCall<'_> {
     }
 }
 
-/// The metrics of the calls of `caller` to `service`. A caller from a peered `cluster` is `SERVICE.PEER.peer`.
+/// The metrics of the calls of `caller` to `service`, at `port` if that is declared. A caller from a peered `cluster`
+/// is `SERVICE.PEER.peer`.
 pub(super) fn edge_of(
     counters: &Counters,
     service: &str,
+    port: Option<CalledPort>,
     caller: &SpiffeId,
     cluster: Option<&str>,
 ) -> Arc<EdgeMetrics> {
     let name = service_name(caller);
     let of_peer =
         cluster.map(|cluster| target_key(if name.is_empty() { "*" } else { name }, &target_datacenter(cluster)));
-    counters.edge(Edge::new(service, Direction::Inbound, of_peer.as_deref().unwrap_or(name), true))
+
+    let mut edge = Edge::new(service, Direction::Inbound, of_peer.as_deref().unwrap_or(name), true);
+    // A service without a main port has 0 for it.
+    edge.port = port.filter(|port| port.number != 0);
+    counters.edge(edge)
 }
 
 /// The service of `identity`; empty for an agent.

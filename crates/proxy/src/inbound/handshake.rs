@@ -172,7 +172,7 @@ impl Inbound {
 
         if !is_tap && self.is_closed(port) {
             let error = io::Error::new(io::ErrorKind::ConnectionRefused, "the application does not listen on the port");
-            self.report_unreachable(self.call(caller, None, port), &error);
+            self.report_unreachable(self.call(caller, None, port), port, &error);
             return Ok(None);
         }
 

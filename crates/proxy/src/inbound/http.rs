@@ -6,7 +6,8 @@ use std::sync::{Arc, OnceLock};
 use hyper::header::{CONNECTION, HeaderValue, LOCATION};
 use hyper::{StatusCode, Version};
 use lictor_identity::SpiffeId;
-use lictor_proxy_config::InboundSettings;
+use lictor_proxy_config::{InboundSettings, Protocol};
+use lictor_types::traffic::CalledPort;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 
@@ -33,6 +34,7 @@ use crate::telemetry::{EdgeMetrics, FailureCause};
 /// Serves the requests of one mTLS connection.
 pub(crate) struct Authorizer {
     application: Arc<Application>,
+    port: CalledPort,
     intentions: Intentions,
     drain: Drain,
     edge: Arc<EdgeMetrics>,
@@ -66,6 +68,7 @@ impl Authorizer {
     /// For a connection from `caller`, who presented `chain` to `own`.
     pub(crate) fn new(
         application: Arc<Application>,
+        port: CalledPort,
         intentions: Intentions,
         drain: Drain,
         edge: Arc<EdgeMetrics>,
@@ -73,8 +76,14 @@ impl Authorizer {
         session_secret: Option<Arc<str>>,
     ) -> Self {
         let certificate = client_cert::element(own, caller, chain);
+        let short_certificate = OnceLock::new();
 
-        Self { application, intentions, drain, edge, certificate, short_certificate: OnceLock::new(), session_secret }
+        Self { application, port, intentions, drain, edge, certificate, short_certificate, session_secret }
+    }
+
+    /// What the application speaks. At any port but the main one, a request retains its version.
+    fn protocol(&self, rules: &Rules) -> Protocol {
+        if self.port.is_main { rules.settings.protocol } else { Protocol::Tcp }
     }
 
     /// The element of this connection's caller, in the form that `rules` select.
@@ -124,11 +133,11 @@ impl Authorizer {
     /// Normalizes an accepted request.
     fn normalize(&self, head: &mut Head, client: &Client, rules: &Rules) -> Result<Verdict, Failure> {
         let settings = &rules.settings;
-        if rules.needs_http {
+        if rules.needs_http(self.port) {
             message::restrict(head, &[])?;
         }
 
-        if Hop::of(settings.protocol, head) == Hop::Http2 {
+        if Hop::of(self.protocol(rules), head) == Hop::Http2 {
             // Intentions must see the encoded target, as the application will.
             head.extensions.remove::<Original>();
         }
@@ -149,7 +158,7 @@ impl Authorizer {
         let Some(caller) = &self.caller(head, client).cloned() else { return Err(Failure::Denied) };
         let fetcher = KeyFetcher { resolver: None, tasks: self.application.tasks.clone() };
 
-        let result = rules.authenticate(caller, head, client.clock.now(), &fetcher).await;
+        let result = rules.authenticate(caller, self.port, head, client.clock.now(), &fetcher).await;
         if let Err(failure) = &result {
             self.application.call(client).record(FailureCause::Denied, failure);
         }
@@ -159,7 +168,9 @@ impl Authorizer {
     /// Applies the intentions, and then the memory guard.
     #[inline]
     fn authorize(&self, head: &Head, client: &Client, rules: &Rules) -> Result<Access, Failure> {
-        let Some(access) = self.caller(head, client).and_then(|caller| rules.authorize_request(caller, head)) else {
+        let Some(access) =
+            self.caller(head, client).and_then(|caller| rules.authorize_request(caller, self.port, head))
+        else {
             tracing::debug!(service = rules.destination, caller = %client.remote, method = %head.method, "inbound request denied");
             let error = format_args!("intentions deny the {} request", head.method);
             self.application.call(client).record(FailureCause::Denied, &error);
@@ -205,8 +216,11 @@ impl Authorizer {
             Err(failure) => Decision::Reject(failure),
         };
 
-        let InboundSettings { protocol, connect_timeout, .. } = request.rules.settings;
-        let guarded_by = (!matches!(request.rules.guarding, Guarding::None)).then(|| Arc::clone(&request.rules));
+        let protocol = self.protocol(&request.rules);
+        let connect_timeout = request.rules.settings.connect_timeout;
+        // At any other port, the guards have applied to the connection.
+        let is_guarded = !matches!(request.rules.guarding, Guarding::None) && self.port.is_main;
+        let guarded_by = is_guarded.then(|| Arc::clone(&request.rules));
         let is_http1 = request.head.version != Version::HTTP_2;
         let exchange = self.begin(request);
         if decision == Decision::Forward(Access::Audited) {
@@ -252,18 +266,26 @@ impl Authorizer {
             head.extensions.insert(principal);
         }
 
+        // They are meant for the main port's requests.
         let timeouts = Timeouts::new(
-            (rules.settings.request_timeout, "local_request_timeout_ms"),
-            (rules.settings.idle_timeout, "local_idle_timeout_ms"),
+            (rules.settings.request_timeout.filter(|_| self.port.is_main), "local_request_timeout_ms"),
+            (rules.settings.idle_timeout.filter(|_| self.port.is_main), "local_idle_timeout_ms"),
         );
-        let policy = RequestPolicy { timeouts, rule_updates: Some(updates), log: rules.access_log.clone() };
+        let policy =
+            RequestPolicy { timeouts, rule_updates: Some((updates, self.port)), log: rules.access_log.clone() };
         let exchange = Exchange::begin(head, client, policy);
 
         // The connection of a mesh gateway has the requests of many callers.
         if self.intentions.peer.is_some()
             && let Some(PeerCall { peer, caller }) = exchange.head.extensions.get()
         {
-            exchange.count_for(&edge_of(&self.application.counters, &rules.destination, caller, Some(peer)));
+            exchange.count_for(&edge_of(
+                &self.application.counters,
+                &rules.destination,
+                Some(self.port),
+                caller,
+                Some(peer),
+            ));
         } else {
             exchange.count_for(&self.edge);
         }

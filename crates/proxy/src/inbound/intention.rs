@@ -7,6 +7,7 @@
 //! - The first permission that matches a request decides. If it needs a JWT that the request lacks, no later one applies.
 
 mod peers;
+mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +22,8 @@ use lictor_proxy_config::intentions::Fallback;
 use lictor_proxy_config::{ExposedPath, InboundPlan, InboundSettings};
 use lictor_runtime::{Bug, Tasks};
 use lictor_types::intention::{IntentionPermission, WILDCARD};
+use lictor_types::intention_ports::{self, PortSelector};
+use lictor_types::traffic::CalledPort;
 use lictor_types::{Action, Intention, ServiceName, intention, intention_jwt, namespace_wildcard};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -35,6 +38,7 @@ use crate::jwt::{KeyFetcher, Requirement, Tokens, WatchedProviders};
 use crate::plans::PlanSource;
 use crate::telemetry::access_log::AccessLog;
 pub(crate) use peers::PeerCall;
+use ports::PortDeclarations;
 
 /// The compiled inbound plan of one service. The default denies everything.
 #[derive(Default)]
@@ -42,8 +46,12 @@ pub(crate) struct Rules {
     /// The destination service.
     pub(crate) destination: String,
     pub(crate) settings: InboundSettings,
-    /// Whether any intention has permissions or there is a guard, so that only HTTP is accepted on the main port.
-    pub(crate) needs_http: bool,
+    /// Whether there is a guard, or an intention has permissions without ports.
+    main_port_needs_http: bool,
+    /// The ports of the intentions that have both.
+    ports_with_permissions: Vec<PortSelector>,
+    /// Set when the rules are published.
+    ports: Arc<PortDeclarations>,
     pub(crate) guarding: Guarding,
     /// Whether `x-forwarded-client-cert` omits the certificates.
     pub(crate) has_short_client_cert: bool,
@@ -76,11 +84,9 @@ pub(crate) enum Access {
 /// Why a connection is proxied as bytes.
 #[derive(Clone, Copy)]
 pub(crate) enum Opaque {
-    /// It is not to the service's main port.
-    OtherPort,
-    /// The service's protocol was `tcp` when it opened.
-    TcpService,
-    /// The service has an HTTP protocol, and the client sent something else.
+    /// The port's protocol was `tcp` when it opened.
+    TcpPort,
+    /// The port has an HTTP protocol, and the client sent something else.
     Undetected,
 }
 
@@ -88,6 +94,8 @@ struct Decision {
     /// `SOURCE => DESTINATION`.
     intention: String,
     effect: Effect,
+    /// The ports to which the effect is confined.
+    ports: Option<Vec<PortSelector>>,
 }
 
 enum Effect {
@@ -123,8 +131,13 @@ impl Rules {
             Fallback::Audit => Some(Access::Audited),
             _ => None,
         };
+        let port_rules = intentions.iter().filter_map(|intention| intention.source.port_rule());
+        let with_permissions = port_rules.filter(|rule| !rule.permissions.is_empty());
+
         Self {
-            needs_http: intentions.iter().any(|it| !it.source.permissions.is_empty()),
+            main_port_needs_http: intentions.iter().any(|intention| !intention.source.permissions.is_empty()),
+            ports_with_permissions: Vec::from_iter(BTreeSet::from_iter(with_permissions.flat_map(|rule| rule.ports))),
+            ports: Arc::default(),
             access_log: AccessLog::of(access_log, None),
             destination: service,
             settings,
@@ -142,7 +155,8 @@ impl Rules {
     }
 
     fn guarded(self, guarding: &Guarding) -> Self {
-        Self { needs_http: self.needs_http || !matches!(guarding, Guarding::None), guarding: guarding.clone(), ..self }
+        let main_port_needs_http = self.main_port_needs_http || !matches!(guarding, Guarding::None);
+        Self { main_port_needs_http, guarding: guarding.clone(), ..self }
     }
 
     /// The rules of a TCP service with default settings.
@@ -151,8 +165,8 @@ impl Rules {
         Self::of(InboundPlan { service: destination.into(), intentions, default_allow, ..InboundPlan::default() })
     }
 
-    /// Authorizes a TCP connection of `caller`, or returns the reason for the denial.
-    pub(crate) fn authorize(&self, caller: &SpiffeId) -> Result<Access, String> {
+    /// Authorizes a TCP connection of `caller` to `port`, or returns the reason for the denial.
+    pub(crate) fn authorize(&self, caller: &SpiffeId, port: CalledPort) -> Result<Access, String> {
         let (SpiffeId::Service { service, .. }, true) = (caller, self.are_for(caller)) else {
             return Err(format!("{caller} is not a service identity"));
         };
@@ -160,11 +174,14 @@ impl Rules {
         match self.decision(service.as_str()) {
             None if Bug::DenialByDefaultForgotten.is_injected() => Ok(Access::Allowed),
             None => self.default.ok_or_else(|| "no intention matches, and the default is to deny".into()),
+            Some(decision @ Decision { ports: Some(ports), intention, .. }) if !self.covers(decision, port) => {
+                Err(format!("intention {intention} allows only the ports {}", intention_ports::describe(ports)))
+            }
             Some(Decision { effect: Effect::Always(Action::Allow), .. }) => Ok(Access::Allowed),
-            Some(Decision { effect: Effect::Always(Action::Deny), intention }) => {
+            Some(Decision { effect: Effect::Always(Action::Deny), intention, .. }) => {
                 Err(format!("denied by intention {intention}"))
             }
-            Some(Decision { effect: Effect::PerRequest(_), intention }) => {
+            Some(Decision { effect: Effect::PerRequest(_), intention, .. }) => {
                 Err(format!("intention {intention} has L7 permissions, but this connection is carried as TCP"))
             }
         }
@@ -179,6 +196,7 @@ impl Rules {
     pub(crate) async fn authenticate(
         &self,
         caller: &SpiffeId,
+        port: CalledPort,
         head: &mut Head,
         now: SystemTime,
         fetcher: &KeyFetcher,
@@ -187,7 +205,8 @@ impl Rules {
         let providers = providers.current().await;
         // From every request: the application cannot tell which permission has allowed one.
         providers.iter().for_each(|provider| provider.remove_payload(&mut head.headers));
-        let permissions = self.decision(service.as_str()).map_or(&[][..], Decision::permissions);
+        let decision = self.decision(service.as_str()).filter(|decision| self.covers(decision, port));
+        let permissions = decision.map_or(&[][..], Decision::permissions);
         let permission = permissions.iter().find(|it| it.matcher.matches(head));
         let Some(permission) = permission.filter(|it| it.action == Action::Allow) else { return Ok(()) };
         let mut tokens = Tokens::default();
@@ -199,15 +218,22 @@ impl Rules {
         Ok(())
     }
 
-    /// Authorizes the normalized request `head` of `caller`; `None` denies it.
-    pub(crate) fn authorize_request(&self, caller: &SpiffeId, head: &Head) -> Option<Access> {
+    /// Authorizes the normalized request `head` of `caller` at `port`; `None` denies it.
+    pub(crate) fn authorize_request(&self, caller: &SpiffeId, port: CalledPort, head: &Head) -> Option<Access> {
         let (SpiffeId::Service { service, .. }, true) = (caller, self.are_for(caller)) else { return None };
-        let action = match self.decision(service.as_str()).map(|it| &it.effect) {
+        // An authorizer reads only the requests at the main port, and closes the others.
+        if !port.is_main && self.guarding.allow_tcp().is_err() {
+            return None;
+        }
+
+        let action = match self.decision(service.as_str()) {
             None => None,
-            Some(Effect::Always(action)) => Some(*action),
-            Some(Effect::PerRequest(_)) if !self.settings.protocol.is_http() => Some(Action::Deny),
-            Some(Effect::PerRequest(permissions)) => {
-                permissions.iter().find(|it| it.matcher.matches(head)).map(|it| it.action_for(head))
+            Some(decision) if !self.covers(decision, port) => Some(Action::Deny),
+            Some(Decision { effect: Effect::Always(action), .. }) => Some(*action),
+            Some(_) if !self.is_http(port) => Some(Action::Deny),
+            Some(decision) => {
+                let matched = decision.permissions().iter().find(|permission| permission.matcher.matches(head));
+                matched.map(|permission| permission.action_for(head))
             }
         };
         action.map_or(self.default, |action| (action == Action::Allow).then_some(Access::Allowed))
@@ -229,13 +255,13 @@ impl Rules {
 }
 
 impl Reauthorize for Rules {
-    fn allows(&self, caller: &SpiffeId, head: &Head) -> bool {
+    fn allows(&self, caller: &SpiffeId, port: CalledPort, head: &Head) -> bool {
         let allows = |rules: &Self, caller| {
             // Like a TCP connection, another protocol passes only while no rule needs HTTP.
-            let escapes_rules = rules.needs_http && message::is_other_upgrade(head);
+            let escapes_rules = rules.needs_http(port) && message::is_other_upgrade(head);
             !matches!(rules.guarding, Guarding::Denied(_))
                 && !escapes_rules
-                && rules.authorize_request(caller, head).is_some()
+                && rules.authorize_request(caller, port, head).is_some()
         };
         match head.extensions.get::<PeerCall>() {
             Some(call) => allows(&self.of_peer(&call.peer), &call.caller),
@@ -247,12 +273,17 @@ impl Reauthorize for Rules {
 impl Decision {
     fn of(Intention { source, destination, .. }: &Intention) -> Self {
         let intention = format!("{} => {destination}", source.name);
-        let permissions = source.permissions.iter().map(|IntentionPermission { action, http }| {
+        let (action, permissions, ports) = match source.port_rule() {
+            Some(rule) => (rule.permissions.is_empty().then_some(Action::Allow), rule.permissions, Some(rule.ports)),
+            None => (source.action_of_all(), source.permissions.clone(), None),
+        };
+
+        let permissions = permissions.iter().map(|IntentionPermission { action, http }| {
             let (conditions, jwt) = intention_jwt::split(http);
             let jwt = jwt.into_iter().map(Requirement::from).collect();
             Matcher::of_permission(&conditions).map(|matcher| Permission { matcher, action: *action, jwt })
         });
-        let effect = match (source.action_of_all(), permissions.collect()) {
+        let effect = match (action, permissions.collect()) {
             (Some(action), _) => Effect::Always(action),
             (None, Ok(permissions)) => Effect::PerRequest(permissions),
             (None, Err(error)) => {
@@ -261,7 +292,7 @@ impl Decision {
                 Effect::Always(Action::Deny)
             }
         };
-        Self { intention, effect }
+        Self { intention, effect, ports }
     }
 
     fn permissions(&self) -> &[Permission] {
@@ -288,6 +319,7 @@ pub struct Intentions {
     /// The peered cluster whose rules this clone sees instead of the local ones.
     pub(super) peer: Option<Arc<str>>,
     peer_has_connected: Arc<Notify>,
+    ports: Arc<PortDeclarations>,
 }
 
 /// The publishing end.
@@ -295,6 +327,7 @@ pub struct Intentions {
 pub(crate) struct IntentionsPublisher {
     rules: watch::Sender<Option<Arc<Rules>>>,
     providers: WatchedProviders,
+    ports: Arc<PortDeclarations>,
     peer_has_connected: Arc<Notify>,
     requests: watch::Sender<Arc<dyn Reauthorize>>,
 }
@@ -312,9 +345,16 @@ impl Intentions {
         let (sender, rules) = watch::channel(None);
         let requests = watch::Sender::<Arc<dyn Reauthorize>>::new(Arc::new(Rules::default()));
         let providers = WatchedProviders::default();
-        let intentions = Self { rules, requests: requests.clone(), peer: None, peer_has_connected: Arc::default() };
-        let peer_has_connected = Arc::clone(&intentions.peer_has_connected);
-        (IntentionsPublisher { rules: sender, providers, peer_has_connected, requests }, intentions)
+        let publisher = IntentionsPublisher {
+            rules: sender,
+            providers,
+            ports: Arc::default(),
+            peer_has_connected: Arc::default(),
+            requests,
+        };
+
+        let IntentionsPublisher { ports, peer_has_connected, requests, .. } = publisher.clone();
+        (publisher, Self { rules, requests, peer: None, peer_has_connected, ports })
     }
 
     /// The rules for a new request, and a receiver of every later update. Without rules, the default ones deny.
@@ -333,9 +373,9 @@ impl Intentions {
     }
 
     /// Authorizes `caller` now. [`Intentions::until_denied`] on the same receiver reports later changes.
-    pub(crate) fn authorize(&mut self, caller: &SpiffeId) -> Result<Access, String> {
+    pub(crate) fn authorize(&mut self, caller: &SpiffeId, port: CalledPort) -> Result<Access, String> {
         match self.current() {
-            Some(rules) => rules.authorize(caller),
+            Some(rules) => rules.authorize(caller, port),
             None if Bug::UnknownIntentionsAllow.is_injected() => Ok(Access::Allowed),
             None => Err("intentions are not loaded yet".into()),
         }
@@ -357,17 +397,17 @@ impl Intentions {
     }
 
     /// Waits until an update denies a TCP connection of `caller`, and returns the reason.
-    pub(crate) async fn until_denied(&mut self, caller: &SpiffeId, opaque: Opaque) -> String {
+    pub(crate) async fn until_denied(&mut self, caller: &SpiffeId, port: CalledPort, opaque: Opaque) -> String {
         loop {
             let rules = self.next().await;
-            if let Err(reason) = rules.authorize(caller) {
+            if let Err(reason) = rules.authorize(caller, port) {
                 return reason;
             }
             let evades_rules = match opaque {
-                Opaque::OtherPort => false,
-                Opaque::Undetected => rules.needs_http,
-                Opaque::TcpService => {
-                    rules.settings.protocol.is_http() && (rules.needs_http || rules.settings.max_headers_kb.is_some())
+                Opaque::Undetected => rules.needs_http(port),
+                Opaque::TcpPort => {
+                    let has_head_limit = port.is_main && rules.settings.max_headers_kb.is_some();
+                    rules.is_http(port) && (rules.needs_http(port) || has_head_limit)
                 }
             };
             if evades_rules {
@@ -376,11 +416,9 @@ impl Intentions {
         }
     }
 
-    /// Waits until the limit on request heads differs from `current`.
-    pub(crate) async fn until_head_limit_changes(&self, current: Option<u32>) {
-        let differs =
-            |rules: &Option<Arc<Rules>>| rules.as_ref().is_some_and(|it| it.settings.max_headers_kb != current);
-        if self.rules.clone().wait_for(differs).await.is_err() {
+    /// Waits until the local rules meet a condition.
+    pub(crate) async fn until(&self, is_met: impl Fn(&Rules) -> bool) {
+        if self.rules.clone().wait_for(|rules| rules.as_deref().is_some_and(&is_met)).await.is_err() {
             // The proxy is shutting down and closes connections itself.
             std::future::pending::<()>().await;
         }
@@ -394,8 +432,10 @@ impl IntentionsPublisher {
         names.extend(rules.peers.iter().flatten().flat_map(|(_, of_peer)| of_peer.required_providers()));
         // All callers or none, so that none can forge the header of a payload.
         rules.providers = (!names.is_empty()).then(|| self.providers.clone());
+        rules.ports = Arc::clone(&self.ports);
         for of_peer in rules.peers.iter_mut().flat_map(BTreeMap::values_mut).filter_map(Arc::get_mut) {
             of_peer.providers.clone_from(&rules.providers);
+            of_peer.ports = Arc::clone(&self.ports);
         }
         self.providers.select(names);
         let rules = Arc::new(rules);
@@ -433,6 +473,7 @@ impl IntentionsPublisher {
         tokio::join!(
             source.guarded_inbound(&service, registration(&service), &mut set_plan),
             self.providers.follow(&*source),
+            self.follow_ports(),
             self.follow_callers(&*source, &service, &set_callers),
         );
     }
@@ -445,6 +486,8 @@ mod tests {
 
     use super::*;
     use crate::testing::{head, intention, spiffe_id};
+
+    const MAIN: CalledPort = CalledPort::main(80);
 
     fn rules(intentions: Vec<Intention>, default_allow: bool) -> Rules {
         Rules::of_tcp("web", intentions, default_allow)
@@ -462,7 +505,7 @@ mod tests {
             (vec![intention("api", "other", Action::Allow)], false, "api", false),
             (vec![intention("Api", "WEB", Action::Deny)], true, "aPI", false),
         ] {
-            let verdict = rules(intentions, default_allow).authorize(&spiffe_id(caller));
+            let verdict = rules(intentions, default_allow).authorize(&spiffe_id(caller), MAIN);
             assert_eq!(verdict.is_ok(), allowed, "{caller}: {verdict:?}");
         }
     }
@@ -472,7 +515,7 @@ mod tests {
         let mut with_permissions = intention("api", "web", Action::Allow);
         with_permissions.source.permissions =
             vec![IntentionPermission { action: Action::Allow, http: HttpPermission::default() }];
-        let denied = rules(vec![with_permissions], true).authorize(&spiffe_id("api")).unwrap_err();
+        let denied = rules(vec![with_permissions], true).authorize(&spiffe_id("api"), MAIN).unwrap_err();
         assert!(denied.contains("has L7 permissions"), "{denied}");
     }
 
@@ -492,7 +535,7 @@ mod tests {
                 ..Default::default()
             });
             ["GET /items/1", "GET /items/secret", "DELETE /items/1"]
-                .map(|it| rules.authorize_request(&spiffe_id("API"), &head(it)).is_some())
+                .map(|it| rules.authorize_request(&spiffe_id("API"), MAIN, &head(it)).is_some())
         };
         let permissions = serde_json::json!([
             {"Action": "deny", "HTTP": {"PathExact": "/items/secret"}},
@@ -538,7 +581,7 @@ mod tests {
             });
             let api = spiffe_id("api");
             assert_eq!(
-                (rules.authorize(&api).ok(), rules.authorize_request(&api, &head("GET /a"))),
+                (rules.authorize(&api, MAIN).ok(), rules.authorize_request(&api, MAIN, &head("GET /a"))),
                 (connection, request),
                 "{case}"
             );
@@ -549,21 +592,21 @@ mod tests {
     fn agent_identity_is_always_denied() {
         let domain = spiffe_id("web").trust_domain().clone();
         let agent = SpiffeId::client(&domain, "dc1", "web").unwrap();
-        assert!(rules(vec![intention("*", "*", Action::Allow)], true).authorize(&agent).is_err());
+        assert!(rules(vec![intention("*", "*", Action::Allow)], true).authorize(&agent, MAIN).is_err());
     }
 
     #[tokio::test]
     async fn denies_until_loaded_and_revokes_on_update() {
         let (publisher, mut intentions) = Intentions::closed();
         let caller = spiffe_id("api");
-        assert!(intentions.authorize(&caller).is_err());
+        assert!(intentions.authorize(&caller, MAIN).is_err());
         publisher.publish(rules(vec![], true));
-        assert!(intentions.authorize(&caller).is_ok());
-        assert!(intentions.until_denied(&caller, Opaque::TcpService).now_or_never().is_none());
+        assert!(intentions.authorize(&caller, MAIN).is_ok());
+        assert!(intentions.until_denied(&caller, MAIN, Opaque::TcpPort).now_or_never().is_none());
         publisher.publish(rules(vec![intention("other", "web", Action::Deny)], true));
-        assert!(intentions.until_denied(&caller, Opaque::TcpService).now_or_never().is_none());
+        assert!(intentions.until_denied(&caller, MAIN, Opaque::TcpPort).now_or_never().is_none());
         publisher.publish(rules(vec![intention("api", "web", Action::Deny)], true));
-        assert!(intentions.until_denied(&caller, Opaque::TcpService).now_or_never().is_some());
+        assert!(intentions.until_denied(&caller, MAIN, Opaque::TcpPort).now_or_never().is_some());
     }
 
     #[test]

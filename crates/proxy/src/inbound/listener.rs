@@ -5,6 +5,7 @@
 //! - Fails closed: no connection is accepted without a certificate and intentions.
 //! - Concurrent handshakes and connections are limited. A burst of handshakes waits.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -13,13 +14,16 @@ use lictor_proxy_config::ChecksPlan;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{AcceptFailures, Rng, Tasks};
 use lictor_types::ServiceName;
+use lictor_types::intention_ports::DeclaredPorts;
+use lictor_types::traffic::CalledPort;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::addresses::ApplicationAddresses;
 use super::application::Application;
 use super::drain::{Drain, Phase};
-use super::intention::Intentions;
+use super::intention::{Intentions, Rules};
 use super::mesh_ports::MeshPorts;
 use super::opening::Opening;
 use super::terminating::External;
@@ -77,7 +81,9 @@ pub struct Inbound {
 /// What the connections of one listener share.
 pub(crate) struct Listener {
     /// The application's main port.
-    pub(super) application: Arc<Application>,
+    application: Arc<Application>,
+    /// Its other HTTP ports that have had a connection.
+    other_ports: Mutex<BTreeMap<u16, Arc<Application>>>,
     /// Counts the service's connections for `MaxInboundConnections`.
     pub(super) open: Connections,
     /// Counts the mTLS connections that wait for a further TCP connection.
@@ -135,9 +141,15 @@ impl Inbound {
     /// Waits until the intentions allow the connections of `caller`, or until they deny them.
     pub async fn until_decision(&self, caller: &lictor_identity::SpiffeId, is_allowed: bool) {
         let mut intentions = self.intentions.clone();
-        while intentions.authorize(caller).is_ok() != is_allowed {
+        while intentions.authorize(caller, CalledPort::main(self.main_port)).is_ok() != is_allowed {
             intentions.next().await;
         }
+    }
+
+    /// Replaces the names and protocols of the service's ports, also for open connections.
+    #[doc(hidden)]
+    pub fn declare_ports(&self, ports: DeclaredPorts) {
+        self.intentions.declare_ports(ports);
     }
 
     /// Accepts until the drain reaches [`Phase::Refusing`], then closes the listener. Open connections continue.
@@ -194,9 +206,21 @@ impl Inbound {
         let application = Application::at(self, self.main_port, &self.tasks);
         Listener {
             application,
+            other_ports: Mutex::default(),
             open: Connections::limited_to(usize::MAX),
             idle: Connections::limited_to(reuse::MAX_IDLE),
         }
+    }
+
+    /// The pooled connections to an HTTP `port`.
+    pub(super) fn application_at(&self, port: CalledPort, rules: &Rules, shared: &Listener) -> Arc<Application> {
+        if port.is_main {
+            return Arc::clone(&shared.application);
+        }
+
+        let mut applications = shared.other_ports.lock();
+        applications.retain(|number, _| rules.is_http(CalledPort::other(*number)));
+        Arc::clone(applications.entry(port.number).or_insert_with(|| Application::at(self, port.number, &self.tasks)))
     }
 
     /// The application's address at `port`, for logs.

@@ -48,11 +48,11 @@ pub trait PortHealth: Send + Sync {
 /// The port that a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
-    /// The service's main port, which has its protocol. All others carry TCP.
+    /// The service's main port, which has its protocol.
     Main,
-    /// A declared or published port.
+    /// A declared or published port. It has HTTP if a Service declares that.
     Named(u16),
-    /// A port that no service has.
+    /// A port that no service has. It carries TCP.
     Unnamed(u16),
     /// A port that the service does not take.
     Refused(u16),

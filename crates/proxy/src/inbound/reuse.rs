@@ -30,9 +30,8 @@ impl Inbound {
         match port {
             // A terminating gateway can lose a service while the connection is idle.
             _ if self.external.is_some() => false,
-            Port::Main => !rules.settings.protocol.is_http(),
-            Port::Named(_) | Port::Unnamed(_) => true,
             Port::Refused(_) => false,
+            _ => !self.is_http(port, rules),
         }
     }
 

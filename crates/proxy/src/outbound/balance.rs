@@ -58,6 +58,8 @@ pub struct Endpoint {
     waiting: AtomicUsize,
     health: Mutex<Health>,
     pool: OnceLock<Arc<Pool>>,
+    /// The HTTP connections to each of its application's other ports. The address table bounds their number.
+    port_pools: Mutex<Vec<(u16, Arc<Pool>)>>,
     /// Cleared when a handshake has failed for that offer.
     is_offered_reuse: AtomicBool,
 }
@@ -175,6 +177,7 @@ impl Endpoint {
             waiting: AtomicUsize::new(0),
             health: Mutex::default(),
             pool: OnceLock::new(),
+            port_pools: Mutex::default(),
             is_offered_reuse: AtomicBool::new(true),
         }
     }
@@ -202,6 +205,21 @@ impl Endpoint {
     pub(crate) fn pool(&self) -> &Arc<Pool> {
         // The sidecar of a route table's endpoint may relay bytes, and then the application's own timeout applies.
         self.pool.get_or_init(|| Pool::new(if self.access.is_some() { APPLICATION_IDLE } else { MESH_IDLE }))
+    }
+
+    /// Its pooled HTTP connections to `port`, or else to the main port.
+    #[inline]
+    pub(super) fn http_pool(&self, port: Option<u16>) -> Arc<Pool> {
+        let Some(port) = port else { return Arc::clone(self.pool()) };
+
+        let mut pools = self.port_pools.lock();
+        if let Some((_, pool)) = pools.iter().find(|(number, _)| *number == port) {
+            return Arc::clone(pool);
+        }
+        // An older sidecar relays bytes, and then the application's own timeout applies.
+        let pool = Pool::new(APPLICATION_IDLE);
+        pools.push((port, Arc::clone(&pool)));
+        pool
     }
 
     pub(super) fn is_offered_reuse(&self) -> bool {
@@ -436,8 +454,12 @@ impl Target {
     }
 
     /// The pools of its endpoints.
-    pub(crate) fn pools(&self) -> impl Iterator<Item = &Arc<Pool>> {
-        self.members.iter().filter_map(|it| it.endpoint.pool.get())
+    pub(crate) fn pools(&self) -> impl Iterator<Item = Arc<Pool>> {
+        self.endpoints().flat_map(|endpoint| {
+            let mut pools = Vec::from_iter(endpoint.port_pools.lock().iter().map(|(_, pool)| Arc::clone(pool)));
+            pools.extend(endpoint.pool.get().cloned());
+            pools
+        })
     }
 
     fn pick(&self, pick: Pick<'_>, accepts_suspended: bool, now: Instant, rng: &dyn Rng) -> Option<&Arc<Endpoint>> {

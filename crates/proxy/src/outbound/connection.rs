@@ -21,7 +21,7 @@ use super::connector::{Connected, Connector, Destination};
 use super::dialer::{ConnectError, Dialer};
 use super::selection::Selection;
 use super::upstream::{CompiledPlan, Upstream};
-use crate::http::detect::{Detected, detect};
+use crate::http::detect::{Detected, detect, is_tunnel};
 use crate::http::exchange::{Client, Outcome};
 use crate::http::server::{HEAD_MAX, Handler, Server};
 use crate::io::copy::Turn;
@@ -34,8 +34,10 @@ use crate::telemetry::{EdgeMetrics, count};
 pub(crate) struct OutboundConnection {
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) dialer: Dialer,
-    /// The application's port on the instance, unless it is the main port. Other ports carry TCP.
+    /// The application's port on the instance, unless it is the main port.
     pub(crate) port: Option<u16>,
+    /// Whether that other port is declared to have HTTP.
+    pub(crate) is_http_port: bool,
     /// The instances that the dialled address selects.
     pub(crate) selection: Option<Mutex<Selection>>,
     /// The address of a redirected connection.
@@ -88,6 +90,7 @@ impl OutboundConnection {
             upstream,
             dialer,
             port: None,
+            is_http_port: false,
             selection: None,
             dialled: None,
             affinity: None,
@@ -106,8 +109,8 @@ impl OutboundConnection {
         // Each step is boxed, so that a connection holds only the memory of the one that it is in.
         async move {
             let plan = outbound.upstream.plan();
-            let is_http_service = outbound.port.is_none() && plan.protocol.is_http();
-            let needs_http = plan.needs_http;
+            let is_http_service = outbound.is_http(&plan);
+            let needs_http = plan.needs_http && outbound.port.is_none();
             // The connection may outlive many plans.
             drop(plan);
 
@@ -125,6 +128,11 @@ impl OutboundConnection {
         }
     }
 
+    /// Whether the called port is declared to have HTTP.
+    pub(super) fn is_http(&self, plan: &CompiledPlan) -> bool {
+        if self.port.is_none() { plan.protocol.is_http() } else { self.is_http_port }
+    }
+
     /// Decides between HTTP and bytes, and connects to an instance for bytes.
     async fn detect(&self, caller: &mut Caller, is_http_service: bool, needs_http: bool) -> Detected<Connected> {
         let detecting = async {
@@ -133,8 +141,16 @@ impl OutboundConnection {
                 return Detected::Http;
             }
 
-            let connect = Box::pin(self.connect_bytes(caller.client.remote));
-            if is_http_service { detect(&mut caller.stream, connect).await } else { Detected::Bytes(connect.await) }
+            let connect = || Box::pin(self.connect_bytes(caller.client.remote));
+            if !is_http_service {
+                return Detected::Bytes(connect().await);
+            }
+
+            match detect(&mut caller.stream, connect()).await {
+                // The port of a forward proxy is often named like HTTP.
+                Detected::Http if self.port.is_some() && is_tunnel(&caller.stream) => Detected::Bytes(connect().await),
+                detected => detected,
+            }
         };
 
         tokio::select! {
@@ -195,11 +211,9 @@ impl OutboundConnection {
     pub(crate) async fn connect_bytes(&self, caller: SocketAddr) -> Option<(Stream, Connected)> {
         let connecting = async {
             let plan = self.upstream.plan();
-            // The last rule is the default route, the only one that needs no request to match.
-            let rule = plan.router.candidates().last().ok_or(ConnectError::NoInstance)?.rule();
-            let name = rule.draw(&*self.dialer.rng).and_then(|split| rule.splits[split].backend.as_deref());
+            let name = self.default_backend(&plan).ok_or(ConnectError::NoInstance)?;
 
-            let destination = self.destination(&plan, name.ok_or(ConnectError::NoInstance)?).await;
+            let destination = self.destination(&plan, name).await;
             let may_reuse = plan.reuses_connections && self.transit.is_none();
             Connector { may_reuse, ..self.connector() }
                 .connect_bytes(&destination.ok_or(ConnectError::NoInstance)?)
@@ -214,6 +228,12 @@ impl OutboundConnection {
 
         self.dialer.report(caller, Some(self.upstream.service()), self.dialled, &error);
         None
+    }
+
+    /// Draws a backend of the default route: the last rule, and the only one that needs no request to match.
+    pub(super) fn default_backend<'p>(&self, plan: &'p CompiledPlan) -> Option<&'p str> {
+        let rule = plan.router.candidates().last()?.rule();
+        rule.splits[rule.draw(&*self.dialer.rng)?].backend.as_deref()
     }
 
     /// How this connection reaches instances.

@@ -35,6 +35,10 @@ pub(super) fn admit(head: &mut Head, client: &Client) -> Result<(), Failure> {
 
 impl Handler for OutboundConnection {
     fn handle(self: Arc<Self>, mut head: Head, body: Incoming, client: Arc<Client>) -> Responding {
+        if self.port.is_some() {
+            return self.handle_at_other_port(head, body, client);
+        }
+
         let plan = self.upstream.plan();
         let routed = admit(&mut head, &client).and_then(|()| plan.router.find(&head).ok_or(Failure::NoRoute));
         // A mesh gateway is the receiving proxy of the caller's TLS session.
@@ -61,6 +65,34 @@ impl Handler for OutboundConnection {
 }
 
 impl OutboundConnection {
+    /// Routes describe the main port. At any other, a request goes where a TCP connection would, in its own version.
+    fn handle_at_other_port(self: Arc<Self>, mut head: Head, body: Incoming, client: Arc<Client>) -> Responding {
+        let plan = self.upstream.plan();
+        let admitted = admit(&mut head, &client);
+        let policy = RequestPolicy { log: plan.access_log.clone(), ..RequestPolicy::default() };
+        let exchange = self.dialer.begin(head, client, policy);
+
+        Box::pin(async move {
+            let response = match admitted.and_then(|()| self.default_backend(&plan).ok_or(Failure::NoInstance)) {
+                Ok(name) => {
+                    self.count_for_backend(&exchange, &plan, name);
+                    Request::new(&exchange, Protocol::Tcp).forward(Next::Upstream(&self, &plan, name), body).await
+                }
+                Err(failure) => self.refuse(&exchange, failure),
+            };
+            response::or_refuse(response)
+        })
+    }
+
+    #[inline]
+    fn count_for_backend(&self, exchange: &Exchange, plan: &CompiledPlan, name: &str) {
+        match plan.backends.get(name) {
+            Some(backend) => exchange.count_for(self.connector().edge(&backend.targets[0])),
+            // Forwarding then waits for the backend, or reports that it has no instance.
+            None => exchange.count_for(&self.upstream_edge()),
+        }
+    }
+
     /// Sends `request` as the rule of `plan` says that it has `matched`. What an earlier stage has set in it stays.
     pub(super) async fn respond(
         &self,
@@ -79,12 +111,10 @@ impl OutboundConnection {
         let Some(name) = split.and_then(|split| split.backend.as_deref()) else {
             return self.refuse(exchange, Failure::InvalidBackend);
         };
-        match plan.backends.get(name) {
-            Some(backend) if !self.may_reach(backend) => return self.refuse(exchange, Failure::InvalidBackend),
-            Some(backend) => exchange.count_for(self.connector().edge(&backend.targets[0])),
-            // Forwarding then waits for the backend, or reports that it has no instance.
-            None => exchange.count_for(&self.upstream_edge()),
+        if self.reach.is_some() && plan.backends.get(name).is_some_and(|backend| !self.may_reach(backend)) {
+            return self.refuse(exchange, Failure::InvalidBackend);
         }
+        self.count_for_backend(exchange, plan, name);
 
         let filters = matched.filters(&NO_FILTERS, split, Some(request.head), exchange.client.local.port());
         // Boxed, so that a request without filters has a smaller future.

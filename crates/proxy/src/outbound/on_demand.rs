@@ -45,6 +45,9 @@ pub struct ServiceCall {
     pub service: ServiceName,
     /// The application's port, unless it is the main port.
     pub port: Option<u16>,
+    /// Whether that other port is declared to have HTTP.
+    #[doc(hidden)]
+    pub is_http_port: bool,
     /// The instances that the dialled address selects. `None` allows all.
     pub selected: Option<Selected>,
 }
@@ -83,7 +86,7 @@ impl HeldUpstream {
 impl ServiceCall {
     /// A call to the main port of any instance of `service`.
     pub fn to(service: ServiceName) -> Self {
-        Self { service, port: None, selected: None }
+        Self { service, port: None, is_http_port: false, selected: None }
     }
 }
 
@@ -165,6 +168,7 @@ impl OnDemand {
             upstream,
             dialer: self.dialer.clone(),
             port: call.port,
+            is_http_port: call.is_http_port,
             selection,
             dialled: Some(address),
             affinity,

@@ -21,7 +21,7 @@ use super::connection::{Caller, OutboundConnection};
 use super::connector::Connected;
 use super::upstream::Upstream;
 use crate::head::Head;
-use crate::http::detect::{Detected, detect};
+use crate::http::detect::{Detected, detect, is_tunnel};
 use crate::http::exchange::Client;
 use crate::http::server::{Handler, Incoming, Responding};
 use crate::io::copy::Turn;
@@ -48,6 +48,7 @@ impl Provisional {
     pub(crate) fn new(routed: OutboundConnection, direct: Upstream) -> Self {
         let direct = OutboundConnection {
             port: routed.port,
+            is_http_port: routed.is_http_port,
             dialled: routed.dialled,
             affinity: routed.affinity.clone(),
             instance_wait: routed.instance_wait,
@@ -84,7 +85,7 @@ impl Provisional {
 
     async fn detect(&self, application: &mut Stream, caller: SocketAddr) -> Detected<Connected> {
         let connect = Box::pin(self.direct.connect_bytes(caller));
-        if self.routed.port.is_some() {
+        if self.routed.port.is_some() && !self.routed.is_http_port {
             return Detected::Bytes(connect.await);
         }
         if timeout(CLIENT_FIRST, application.peek_more()).await.is_ok() {
@@ -158,7 +159,7 @@ impl Handler for Provisional {
             return Arc::clone(&self.direct).handle(head, body, client);
         }
         // A TCP service gets its bytes unchanged from the client's next connection on.
-        let is_last = !self.routed.upstream.plan().protocol.is_http() && head.version != Version::HTTP_2;
+        let is_last = !self.routed.is_http(&self.routed.upstream.plan()) && head.version != Version::HTTP_2;
         let responding = Arc::clone(&self.routed).handle(head, body, client);
         if !is_last {
             return responding;
@@ -171,9 +172,4 @@ impl Handler for Provisional {
             Ok(response)
         })
     }
-}
-
-/// Whether the client addresses a forward proxy, which only a TCP service can be.
-fn is_tunnel(application: &Stream) -> bool {
-    application.peeked().starts_with(b"CONNECT ")
 }

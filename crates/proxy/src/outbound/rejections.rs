@@ -52,7 +52,7 @@ pub(super) enum Symptom {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Decision {
     Allowed,
-    /// An intention denies the call, or has L7 permissions. The servers' response does not distinguish the two.
+    /// An intention denies the call, or has L7 permissions or ports. The servers' response does not distinguish them.
     DeniedByIntention,
     DeniedByDefault,
     Unknown,
@@ -132,10 +132,10 @@ fn cause(symptom: Symptom, decision: Decision) -> Option<&'static str> {
     match (symptom, decision) {
         (_, Decision::DeniedByDefault) => Some("no intention allows the call, and the default is to deny"),
         (Symptom::Reset, Decision::DeniedByIntention) => {
-            Some("an intention denies the call, or has L7 permissions, which deny TCP")
+            Some("an intention denies the call, or has L7 permissions, which deny TCP, or has ports")
         }
         (Symptom::Forbidden, Decision::DeniedByIntention) => {
-            Some("the response is 403, and an intention denies the call or has L7 permissions")
+            Some("the response is 403, and an intention denies the call or has L7 permissions or ports")
         }
         (Symptom::Reset, Decision::Allowed) => Some(
             "the connection was reset, although intentions allow it: the destination has a rate limit or an authorizer, \

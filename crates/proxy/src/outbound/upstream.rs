@@ -210,7 +210,7 @@ impl Target {
     /// Adds its instances and pools to `gauges`.
     pub(super) fn report(&self, gauges: &mut TargetGauges, now: Instant) {
         let ejected = self.ejected(now);
-        let pools = self.pools().map(|pool| (Arc::as_ptr(pool).addr(), pool.counts()));
+        let pools = self.pools().map(|pool| (Arc::as_ptr(&pool).addr(), pool.counts()));
         gauges.add(&self.name, &self.id.datacenter, [self.size() - ejected, ejected, self.unhealthy], pools);
     }
 }

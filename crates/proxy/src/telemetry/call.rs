@@ -30,6 +30,10 @@ pub struct Call {
     pub destination: String,
     /// The caller's address (inbound) or the destination's (outbound); empty if there was none.
     pub peer_address: String,
+    /// The application's port, if the call is inbound and the port is declared.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// Whether the call used mTLS.
     #[serde(rename = "MTLS")]
     pub is_mtls: bool,

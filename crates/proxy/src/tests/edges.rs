@@ -9,7 +9,7 @@ use lictor_identity::{MeshCa, Tls};
 use lictor_proxy_config::{InboundPlan, InboundSettings, Protocol};
 use lictor_runtime::{Resolver, Stream, SystemClock};
 use lictor_types::intention::AUDIT_SOURCE;
-use lictor_types::traffic::{Counts, Direction, Edge};
+use lictor_types::traffic::{CalledPort, Counts, Direction, Edge};
 use lictor_types::{Action, Intention};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::time::{sleep, timeout};
@@ -41,10 +41,12 @@ fn audit() -> Intention {
 
 /// Sums the summaries of the edge from `api` to `web` at one end, until `is_complete`.
 async fn counts(mesh: &Mesh, direction: Direction, is_complete: impl Fn(&Counts) -> bool) -> Counts {
-    let (counters, edge): (&Counters, _) = match direction {
+    let (counters, mut edge): (&Counters, _) = match direction {
         Direction::Inbound => (&mesh.webs[0].inbound.counters, Edge::new("web", direction, "api", true)),
         Direction::Outbound => (&mesh.dialer.counters, Edge::new("api", direction, "web", true)),
     };
+    edge.port = (direction == Direction::Inbound).then(|| CalledPort::main(mesh.webs[0].inbound.main_port));
+
     let mut summary = BTreeMap::new();
     let summing = async {
         while !summary.get(&edge).is_some_and(&is_complete) {

@@ -120,7 +120,14 @@ async fn jwt_counts_only_for_its_own_source_and_an_existing_provider() {
 #[test]
 fn request_in_progress_ends_when_it_comes_to_need_a_jwt() {
     let rules = rules(vec![admin_only("api", "sso")]);
-    assert_eq!(["GET /admin", "GET /open"].map(|it| rules.allows(&spiffe_id("api"), &head(it))), [false, true]);
+    assert_eq!(
+        ["GET /admin", "GET /open"].map(|it| rules.allows(
+            &spiffe_id("api"),
+            lictor_types::traffic::CalledPort::main(80),
+            &head(it)
+        )),
+        [false, true]
+    );
 }
 
 #[test]

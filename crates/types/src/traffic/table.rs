@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::avoided::{self, AvoidedRow};
-use super::{Counts, Direction, Edge, Gap, OTHER_PEERS, Observation, ObservedEdge, REPORT_INTERVAL, STEP, Workload};
+use super::{
+    CalledPort, Counts, Direction, Edge, Gap, OTHER_PEERS, Observation, ObservedEdge, REPORT_INTERVAL, STEP, Workload,
+};
 use crate::Timestamp;
 
 /// What a row stands for.
@@ -98,6 +100,10 @@ pub struct Row {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub addresses: BTreeSet<String>,
+    /// The called port, if rows are split by port and the destination has reported it.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<CalledPort>,
 }
 
 /// The calls of one step.
@@ -180,6 +186,30 @@ impl GroupBy {
 impl Table {
     /// Groups the edges of `observation`.
     pub fn of(observation: Observation, group_by: GroupBy) -> Self {
+        Self::group(observation, group_by, |_| None)
+    }
+
+    /// Like [`Table::of`], with a row for each called port.
+    #[doc(hidden)]
+    pub fn by_port(observation: Observation, group_by: GroupBy) -> Self {
+        let mut received = BTreeMap::<_, BTreeSet<_>>::new();
+        for edge in observation.edges.iter().map(|observed| &observed.edge) {
+            if edge.direction == Direction::Inbound {
+                received.entry((edge.peer.clone(), edge.service.clone())).or_default().insert(edge.port);
+            }
+        }
+
+        Self::group(observation, group_by, |edge| match edge.direction {
+            Direction::Inbound => edge.port,
+            // A caller reports no port, so its unreached calls get one only if the pair has no other.
+            Direction::Outbound => {
+                let ports = received.get(&(edge.service.clone(), edge.peer.clone()));
+                *ports.filter(|ports| ports.len() == 1)?.first()?
+            }
+        })
+    }
+
+    fn group(observation: Observation, group_by: GroupBy, port_of: impl Fn(&Edge) -> Option<CalledPort>) -> Self {
         let Observation { start, current_step, now, observed_since, ref edges, .. } = observation;
         let is_inbound = |it: &&ObservedEdge| it.edge.direction == Direction::Inbound;
         let received: BTreeSet<_> =
@@ -202,17 +232,18 @@ impl Table {
                 }
                 _ => observed,
             };
-            groups.entry(group_by.key(observed)).or_default().add(observed);
+            groups.entry((group_by.key(observed), port_of(edge))).or_default().add(observed);
         }
         let steps = (start.0..current_step.0).step_by(STEP.as_millis() as usize).map(Timestamp);
         // One span for all rows, so that equal counts give equal rates.
         let seconds = now.since(start.max(observed_since)).max(REPORT_INTERVAL).as_secs_f64();
-        let rows = groups.into_iter().map(|((destination, source, _), mut group)| {
+        let rows = groups.into_iter().map(|(((destination, source, _), port), mut group)| {
             let counts = &mut group.total.counts;
             let has_unnamed_end = source.iter().chain(&destination).any(|end| *end == Workload::default());
             Row {
                 source,
                 destination,
+                port,
                 requests_per_second: counts.requests as f64 / seconds,
                 connections_per_second: counts.connections as f64 / seconds,
                 addresses: counts.addresses.take().filter(|_| has_unnamed_end).unwrap_or_default(),
@@ -385,5 +416,26 @@ mod tests {
         let series = [(Timestamp(110_000), requests(3)), (Timestamp(160_000), requests(1))].into();
         let rows = table(vec![ObservedEdge { series, ..observed("a", Inbound, "web", requests(4)) }], GroupBy::Service);
         assert_eq!(rows[0].series.iter().map(|it| it.metrics.requests).collect::<Vec<_>>(), [0, 3, 0, 0, 0, 0]);
+    }
+
+    #[test]
+    fn rows_are_split_by_port_only_on_request() {
+        let at = |source: &str, number: u16| {
+            let mut inbound = observed("api", Inbound, source, requests(10));
+            inbound.edge.port = Some(CalledPort::other(number));
+            inbound
+        };
+        let unreached = |source: &str| observed(source, Outbound, "api", Counts { unreached: 1, ..requests(21) });
+        let edges = vec![at("job", 80), unreached("job"), at("web", 80), at("web", 90), unreached("web")];
+        let observation = Observation { edges, ..Observation::default() };
+        let calls = |table: Table| {
+            Vec::from_iter(table.rows.iter().map(|row| (row.port.map(|port| port.number), row.metrics.calls)))
+        };
+
+        assert_eq!(calls(Table::of(observation.clone(), GroupBy::Edge)), [(None, 11), (None, 21)]);
+        assert_eq!(
+            calls(Table::by_port(observation, GroupBy::Edge)),
+            [(Some(80), 11), (None, 1), (Some(80), 10), (Some(90), 10)]
+        );
     }
 }

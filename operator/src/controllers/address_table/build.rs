@@ -19,6 +19,7 @@ use lictor_types::namespaced;
 use lictor_types::route_table::Scope;
 
 use super::index::{Index, Summary, endpoints};
+use crate::controllers::policy::protocols::{self, PodPorts};
 use crate::k8s::cache::slices::{CachedEndpoint, CachedSlice, Hints};
 use crate::k8s::cache::{CachedPod, CachedService};
 use crate::k8s::labels::inbound_ports;
@@ -108,6 +109,7 @@ impl Index {
     fn service_row(&self, backed: &Backed<'_>, address: IpAddr) -> (Row, RowOptions) {
         let (ports, mut options) = (self.service_ports(backed, address.is_ipv4()), self.traffic_policy(backed));
         options.selects_all = self.selects_all(backed, &ports);
+        options.http_ports = self.http_ports(backed.service, &ports);
         let CachedService { namespace, name, .. } = backed.service;
         let is_routed = self.routed.contains(&(namespace.clone(), name.clone()));
         options.route_scope = is_routed.then(|| Scope::service(namespace, name));
@@ -121,6 +123,15 @@ impl Index {
         options.mesh_endpoints = addresses.copied().collect::<BTreeSet<_>>().into_iter().collect();
         let leads_into_mesh = backed.endpoints().any(|(slice, endpoint)| self.behind(slice, endpoint).is_some());
         (if leads_into_mesh { Row::Service(ports) } else { self.unmeshed_row(backed, ports) }, options)
+    }
+
+    /// The ports of `service` that declare HTTP, and lead to another port of a mesh service than its main one.
+    fn http_ports(&self, service: &CachedService, ports: &[ServicePort]) -> Vec<u16> {
+        let is_other = |group: &EndpointGroup| group.service.as_ref().is_some_and(|to| to.port != group.target_port);
+        let declaring = service.ports.iter().zip(ports).filter(|(port, _)| protocols::is_http(service, port));
+
+        let http = declaring.filter(|(_, port)| self.reads_protocols && port.groups.iter().any(is_other));
+        http.map(|(port, _)| port.port).collect()
     }
 
     /// Whether the ports lead to one mesh service, and the selector matches all its pods, also those without an address.
@@ -174,14 +185,33 @@ impl Index {
         *self.behind(slice, endpoint).and_then(|pod| pod.ips.first()).unwrap_or(&endpoint.address)
     }
 
+    /// The Services that select a transparent pod, each with a slice that lists it.
+    fn selecting<'a>(&'a self, pod: &'a CachedPod) -> impl Iterator<Item = (&'a CachedService, &'a CachedSlice)> {
+        self.endpoints_naming(pod).filter_map(|(slice, endpoint)| {
+            let is_selected = pod.is_transparent
+                && slice.is_from_selector
+                && slice.namespace == pod.namespace
+                && self.behind(slice, endpoint).is_some_and(|listed| listed.uid == pod.uid);
+
+            self.service_of(slice).filter(|_| is_selected).map(|(service, _)| (&**service, slice))
+        })
+    }
+
+    /// The names and protocols of a transparent pod's ports.
+    fn declared_ports(&self, pod: &CachedPod) -> PodPorts {
+        let targets = self.selecting(pod).flat_map(|(service, slice)| {
+            slice.ports.iter().filter_map(move |(name, target)| {
+                Some((service, service.ports.iter().find(|port| port.name == *name)?, *target))
+            })
+        });
+
+        protocols::of_pod(pod, targets)
+    }
+
     /// The target ports of the Services that select a transparent pod, other than its main ports.
     fn selected_ports(&self, pod: &CachedPod) -> BTreeSet<ExtraPort> {
         let mut ports = BTreeSet::new();
-        for (slice, endpoint) in self.endpoints_naming(pod).filter(|_| pod.is_transparent) {
-            let is_selected = slice.is_from_selector
-                && slice.namespace == pod.namespace
-                && self.behind(slice, endpoint).is_some_and(|it| it.uid == pod.uid);
-            let Some((service, _)) = self.service_of(slice).filter(|_| is_selected) else { continue };
+        for (service, slice) in self.selecting(pod) {
             for (_, port) in &slice.ports {
                 // A pure client's sidecar registers a proxy instance once its row has a port.
                 let of_pure_client =
@@ -272,6 +302,12 @@ impl Index {
             options.default_service = services.first().cloned().or_else(|| pure_client(pod));
             options.zone = pod.node.as_deref().and_then(|node| self.zones.get(node)).map(ToString::to_string);
             options.unredirected_ports.clone_from(&pod.unredirected_ports);
+
+            let PodPorts { names, http } = self.declared_ports(pod);
+            options.port_names = names;
+            if self.reads_protocols {
+                options.http_ports = http;
+            }
         }
         let (primary, extra_ports) = (*pod.ips.first().unwrap_or(&address), extra_ports.into_iter().collect());
         (Row::Pod(MeshPod { address: primary, services, extra_ports }), options)

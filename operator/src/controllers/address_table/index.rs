@@ -27,6 +27,8 @@ pub(super) struct Index {
     pub naming: Naming,
     /// Whether any port of a ClusterIP leads to the main port, as in Consul.
     pub has_fallback_ports: bool,
+    /// Whether the ports of Services declare protocols.
+    pub reads_protocols: bool,
     /// By node.
     pub zones: BTreeMap<String, Arc<String>>,
     pub service_ranges: Vec<Cidr>,
@@ -71,6 +73,7 @@ impl Index {
         Self {
             naming,
             has_fallback_ports: false,
+            reads_protocols: false,
             zones: BTreeMap::new(),
             service_ranges: parse(&ranges.service_ranges),
             pod_ranges: parse(&ranges.pod_ranges),
@@ -161,7 +164,9 @@ impl Index {
 
     pub(super) fn set_service(&mut self, key: Key, new: Option<Arc<CachedService>>) {
         let old = self.services.remove(&key);
-        if old.is_some() != new.is_some() {
+        // The rows of its pods have the names and protocols of its ports.
+        let before = old.as_ref().map(|(service, _)| (&service.ports, &service.app_protocols));
+        if before != new.as_ref().map(|service| (&service.ports, &service.app_protocols)) {
             self.invalidate_endpoints_of(&key);
         }
         let mut summary = Summary::default();

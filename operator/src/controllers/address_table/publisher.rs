@@ -56,6 +56,7 @@ impl Publisher<'_> {
         let (resync_at, mut check_at) = (Instant::now() + RESYNC_INTERVAL, Instant::now() + CHECK_INTERVAL);
         let (sources, mut index) = (Sources::of(self.caches), Index::new(self.datacenter.spec.naming(), self.ranges));
         index.has_fallback_ports = self.datacenter.spec.profile == Profile::ConsulK8s;
+        index.reads_protocols = self.datacenter.spec.profile == Profile::Kubernetes;
         let external = stored.external_names().await?;
         index.set_names(stored.names(external.clone()).await?);
         // A new leader retains the stored marks until it has published the route table itself.

@@ -1,6 +1,7 @@
 //! Tests of the table's rows and of the writes that store them.
 
 mod incremental;
+mod ports;
 mod publishing;
 
 use std::net::IpAddr;

@@ -54,9 +54,10 @@ impl Closing {
             Kind::ServiceIntentions => {
                 // The servers have accepted the stored sources.
                 let stored = local_sources(stored);
-                let body =
-                    entry::with_denied(desired, |source| !source.permissions.is_empty() && !stored.contains(source))?;
-                Some(Self { body, effect: "the sources that have new permissions are denied" })
+                let body = entry::with_denied(desired, |source| {
+                    (!source.permissions.is_empty() || source.port_rule().is_some()) && !stored.contains(source)
+                })?;
+                Some(Self { body, effect: "the sources that have new permissions or ports are denied" })
             }
             _ => None,
         }

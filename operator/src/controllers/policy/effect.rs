@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lictor_crds::v1alpha1::Profile;
 use serde::de::IgnoredAny;
 
 use super::authorize::Owners;
@@ -14,7 +15,7 @@ use super::pass::Pass;
 use super::references::KnownServices;
 use super::resource::{Problem, Resource};
 use super::status::Outcome;
-use super::{audit, peer_sources, wildcards};
+use super::{audit, peer_sources, ports, wildcards};
 use crate::servers::ServerError;
 
 /// The result of one check; `None` while it is not known.
@@ -63,6 +64,12 @@ pub(super) async fn assess(pass: &Pass<'_>, evidence: Evidence<'_>, outcomes: &m
             result => Some(result),
         };
 
+        let opened = match ports::check(resource, &services, pass.datacenter.spec.profile == Profile::Kubernetes) {
+            _ if !has_workloads && has_ports(resource) => None,
+            Err(_) if !is_current => None,
+            result => Some(result),
+        };
+
         outcome.enforced = first_problem([
             Some(wildcards::check_coverage(resource, owners)),
             Some(peer_sources::check(pass.datacenter, resource)),
@@ -71,6 +78,7 @@ pub(super) async fn assess(pass: &Pass<'_>, evidence: Evidence<'_>, outcomes: &m
             bypassed,
             survey.enforcement(resource),
             referenced,
+            opened,
             Some(services.check_namesakes(resource)),
             // Last, because it is the user's choice and must hide no mistake.
             Some(audit::check(resource, services.entries)),
@@ -81,6 +89,10 @@ pub(super) async fn assess(pass: &Pass<'_>, evidence: Evidence<'_>, outcomes: &m
 /// Whether a plain call of its service defeats `resource`.
 pub(super) fn needs_mesh(resource: &Resource) -> bool {
     resource.desired.as_ref().is_ok_and(|desired| desired.needs_mesh)
+}
+
+fn has_ports(resource: &Resource) -> bool {
+    resource.desired.as_ref().is_ok_and(|desired| !desired.port_rules.is_empty())
 }
 
 fn has_authorizer(resource: &Resource) -> bool {

@@ -39,6 +39,8 @@ pub(super) struct Survey {
     earlier_sidecars: Option<OldSidecars>,
     /// The sidecars that know neither peers nor guards. `None` while no resource depends on them.
     released_sidecars: Option<OldSidecars>,
+    /// The sidecars that do not know the ports of intentions. `None` while no resource depends on them.
+    sidecars_without_ports: Option<OldSidecars>,
     /// Whether a gateway carries the calls of each gateway's entry, and of each destination.
     gateways: BTreeMap<(Kind, String), Result<(), Problem>>,
     /// The namespaced services of each datacenter, while a wildcard needs them. They include those without a pod here.
@@ -86,6 +88,12 @@ impl Survey {
         }
         if let Some(problem) = not_implemented(resource) {
             return Some(Err(problem));
+        }
+        if let Some((field, _)) = desired.port_rules.first()
+            && let Some(pods) = self.sidecars_without_ports.as_ref()?.of_destination(&resource.target)
+        {
+            let message = format!("{field}: sidecars of 0.5.0 or earlier deny this source; restart them: {pods}");
+            return Some(Err(Problem::new(Reason::OldSidecar, message)));
         }
         if needs_gateway(resource)
             && let Err(problem) = self.gateways.get(&(resource.kind, resource.target.clone()))?
@@ -233,6 +241,10 @@ impl Job for Surveyor {
                 let filter = OLD_SIDECARS.replace(r#""http""#, r#""guards""#);
                 survey.released_sidecars = Some(OldSidecars::of(&catalog::search(pass.servers, &filter).await?));
             }
+            if resources.iter().flat_map(|resource| &resource.desired).any(|desired| !desired.port_rules.is_empty()) {
+                let filter = OLD_SIDECARS.replace(r#""http""#, r#""ports""#);
+                survey.sidecars_without_ports = Some(OldSidecars::of(&catalog::search(pass.servers, &filter).await?));
+            }
             let is_intention = |it: &&&Arc<Resource>| it.kind == Kind::ServiceIntentions;
             if resources.iter().filter(is_intention).any(|it| it.body().is_some_and(wildcards::may_occur_in)) {
                 survey.services = catalog::namespaced_services(pass, &current.services).await?;
@@ -279,6 +291,14 @@ impl OldSidecars {
         } else {
             self.by_upstream.get(&resource.target).into_iter().flatten().chain(&self.transparent).collect()
         };
+        (!pods.is_empty()).then(|| list(&Vec::from_iter(pods)))
+    }
+
+    /// Names the pods of the services that the `destination` of an intention matches.
+    fn of_destination(&self, destination: &str) -> Option<String> {
+        let matching = self.by_service.iter().filter(|(service, _)| wildcards::matches(destination, service));
+        let pods = BTreeSet::from_iter(matching.flat_map(|(_, pods)| pods));
+
         (!pods.is_empty()).then(|| list(&Vec::from_iter(pods)))
     }
 

@@ -125,6 +125,11 @@ impl Entries {
 
     async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
         let Pass { snapshot, datacenter, reporter, .. } = *pass;
+        if snapshot.prunes_ports {
+            let regarding = kube::Resource::object_ref(datacenter, &());
+            reporter.events.warning(&regarding, "CrdOutdated", super::ports::OUTDATED_CRD).await;
+        }
+
         let is_namespaced = datacenter.spec.naming() == Naming::Namespaced;
         let reads_ports = datacenter.spec.profile == Profile::Kubernetes;
         let audited = audit::namespaces(snapshot, datacenter);

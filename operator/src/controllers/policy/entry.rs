@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use lictor_crds::policy::Kind;
 use lictor_types::intention::{IntentionPermission, WILDCARD, precedence};
 use lictor_types::intention_jwt::{self, JwtRequirement};
+use lictor_types::intention_ports::{self, PortSelector};
 use lictor_types::{Action, ConfigEntry, ConfigKind, SourceIntention};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -118,12 +119,16 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
         if !names.insert((peer.clone(), source.name.to_ascii_lowercase())) {
             return Err(Problem::invalid(format!("{path}.name: {:?} is listed twice", source.name)));
         }
+        if destination.ends_with(WILDCARD) && !source.all_permissions().is_empty() {
+            return Err(Problem::invalid(format!("{path}.permissions: not allowed with the destination \"*\"")));
+        }
         if !source.permissions.is_empty() {
-            if destination.ends_with(WILDCARD) {
-                return Err(Problem::invalid(format!("{path}.permissions: not allowed with the destination \"*\"")));
-            }
             desired.http_field.get_or_insert(format!("{path}.permissions"));
         }
+        if let Some(rule) = source.port_rule() {
+            desired.port_rules.push((format!("{path}.ports"), rule));
+        }
+
         peer.map_or(&mut sources, |peer| desired.peer_sources.entry(peer).or_default()).push(source);
         Ok(())
     };
@@ -167,6 +172,20 @@ pub(super) fn with_denied(body: &str, is_selected: impl Fn(&SourceIntention) -> 
 
 fn deny(source: &mut SourceIntention) {
     (source.action, source.permissions) = (Action::Deny, Vec::new());
+    source.own_meta.remove(intention_ports::META_KEY);
+}
+
+/// Removes the ports of a source.
+fn take_ports(written: &mut Value, path: &str) -> Result<Vec<PortSelector>, Problem> {
+    let Some(ports) = written.as_object_mut().and_then(|fields| fields.remove("Ports")) else { return Ok(Vec::new()) };
+    let ports = Vec::deserialize(ports).map_err(|error| Problem::invalid(format!("{path}.ports: {error}")))?;
+
+    if !ports.is_empty() && written["Action"] == "deny" {
+        return Err(Problem::invalid(format!(
+            "{path}.ports: not allowed with the action deny; list the ports to allow"
+        )));
+    }
+    Ok(ports)
 }
 
 /// Removes the JWT requirement of an entry or a permission. One that cannot be read has no provider, so it denies.
@@ -187,6 +206,7 @@ fn source(
     if has_action == written["Permissions"].as_array().is_some_and(|permissions| !permissions.is_empty()) {
         return Err(Problem::invalid(format!("{path}: set either action (allow or deny) or permissions")));
     }
+    let mut ports = take_ports(written, path)?;
     let permissions = written.get_mut("Permissions").and_then(Value::as_array_mut).into_iter().flatten();
     let of_permissions: Vec<_> = permissions.map(take_jwt).collect();
     if !has_action {
@@ -200,6 +220,7 @@ fn source(
             desired.recent_field.get_or_insert(field);
         } else {
             deny(&mut source);
+            ports.clear();
             if !desired.unenforced.contains(&field) {
                 desired.unenforced.push(field);
             }
@@ -208,6 +229,8 @@ fn source(
     for (at, permission) in source.permissions.iter_mut().enumerate() {
         permission.normalize().map_err(|problem| Problem::invalid(format!("{path}.permissions[{at}]: {problem}")))?;
     }
+
+    source.confine_to(ports).map_err(|problem| Problem::invalid(format!("{path}: {problem}")))?;
     Ok(source)
 }
 

@@ -1,8 +1,8 @@
 //! The protocol that the ports of Services declare for each mesh service, under the profile `Kubernetes`. Pure.
 //!
 //! Invariant
-//! - A service is HTTP only if the main port of each of its pods is declared so. Sidecars apply the protocol to the main
-//!   port alone, and carry every other port as TCP.
+//! - A service is HTTP only if the main port of each of its pods is declared so. That protocol applies to the main port
+//!   alone. Each pod's other ports have their own, in the address table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +26,42 @@ pub(super) type Protocols = BTreeMap<String, Declared>;
 pub(super) struct Declared {
     pub protocol: &'static str,
     pub service: Arc<CachedService>,
+}
+
+/// What a pod and its Services declare about its ports.
+pub(crate) struct PodPorts {
+    /// Sorted.
+    pub names: Vec<(String, u16)>,
+    /// The ports that have HTTP, other than the main ones. Sorted.
+    pub http: Vec<u16>,
+}
+
+/// From the ports of the Services that select `pod`, each with its target. A declaration of TCP wins over one of HTTP.
+pub(crate) fn of_pod<'a>(
+    pod: &CachedPod,
+    targets: impl Iterator<Item = (&'a CachedService, &'a CachedServicePort, u16)>,
+) -> PodPorts {
+    let mut names = BTreeSet::from_iter(pod.named_ports.iter().cloned());
+    let mut http = BTreeSet::new();
+    let mut excluded = BTreeSet::from_iter(pod.services.iter().map(|(_, main)| *main));
+
+    for (service, port, target) in targets {
+        if !port.name.is_empty() {
+            names.insert((port.name.clone(), target));
+        }
+        if is_http(service, port) {
+            http.insert(target);
+        } else if of_port(service, port).is_some() {
+            excluded.insert(target);
+        }
+    }
+
+    PodPorts { names: Vec::from_iter(names), http: http.difference(&excluded).copied().collect() }
+}
+
+/// Whether a port declares any version of HTTP.
+pub(crate) fn is_http(service: &CachedService, port: &CachedServicePort) -> bool {
+    of_port(service, port).is_some_and(|protocol| protocol != TCP)
 }
 
 /// The protocol that a port declares by `appProtocol`, else by its name.

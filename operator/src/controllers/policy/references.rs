@@ -124,7 +124,7 @@ pub(crate) fn check_providers(body: &str, exists: impl Fn(&str) -> bool) -> Resu
 
     let entry: Value = body.parse().unwrap_or_default();
     let sources = Vec::<SourceIntention>::deserialize(&entry["Sources"]).unwrap_or_default();
-    let permissions = sources.iter().flat_map(|source| &source.permissions);
+    let permissions = sources.iter().flat_map(SourceIntention::all_permissions);
     for requirement in permissions.flat_map(|permission| intention_jwt::split(&permission.http).1) {
         let names = Vec::from_iter(requirement.providers.iter().map(|provider| provider.name.as_str()));
         if !names.iter().any(|name| exists(&name.to_ascii_lowercase())) {

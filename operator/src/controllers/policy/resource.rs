@@ -8,6 +8,7 @@ use kube::{Api, Client, ResourceExt};
 use lictor_crds::policy::{INTENTIONS_MODE, Kind, PEERING_VERSION, VERSION};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming};
 use lictor_proxy_config::guards::AuthorizerTarget;
+use lictor_types::intention_ports::PortRule;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -99,6 +100,8 @@ pub(crate) struct Desired {
     pub needs_mesh: bool,
     /// Path of a field that sidecars of release 0.2.0 do not know.
     pub recent_field: Option<String>,
+    /// The sources that have ports, each with the path of that field.
+    pub port_rules: Vec<(String, PortRule)>,
     /// Whether it has a rate limit or an authorizer, which sidecars of release 0.3.0 ignore.
     pub has_guards: bool,
     pub authorizers: Vec<AuthorizerTarget>,
@@ -140,6 +143,7 @@ pub(crate) enum Reason {
     Disconnected,
     DeniesAll,
     UnknownService,
+    UnknownPort,
 }
 
 impl Problem {

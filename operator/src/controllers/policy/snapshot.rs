@@ -19,6 +19,8 @@ pub(crate) struct Snapshot {
     pub namespaces: BTreeMap<String, Arc<CachedNamespace>>,
     /// The kinds that have a CRD that is not terminating, and a complete list.
     pub kinds: BTreeMap<Kind, Listed>,
+    /// Whether the CRD of ServiceIntentions is an earlier release's, which lacks `ports`.
+    pub prunes_ports: bool,
 }
 
 /// The resources of one kind.

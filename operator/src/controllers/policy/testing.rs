@@ -298,7 +298,7 @@ impl ServerState {
             return Ok(false.into());
         }
         let defaults = self.entries.get(&format!("/v1/config/service-defaults/{}", string("Name")));
-        let needs_http = string("Kind") == "service-router" || body["Sources"].to_string().contains("Permissions");
+        let needs_http = string("Kind") == "service-router" || body["Sources"].to_string().contains("\"Permissions");
         if needs_http && defaults.is_none_or(|defaults| defaults["Protocol"] != "http") {
             return refuse("the protocol is tcp");
         }
@@ -333,7 +333,7 @@ impl ServerState {
     fn needs_http(&self, path: &str) -> bool {
         let service = path.strip_prefix("/v1/config/service-defaults/");
         let intentions = service.and_then(|name| self.entries.get(&format!("/v1/config/service-intentions/{name}")));
-        intentions.is_some_and(|entry| entry.to_string().contains("Permissions"))
+        intentions.is_some_and(|entry| entry.to_string().contains("\"Permissions"))
     }
 
     fn is_at(&self, path: &str, cas: Option<u64>) -> bool {

@@ -63,7 +63,9 @@ fn object(written: &Map<String, Value>, fields: Fields, path: &str, notes: &mut 
     for field in fields {
         let path = format!("{path}.{}", field.name);
         let written = written.get(field.name).filter(|value| !value.is_null());
-        let value = written.map(|value| shaped(value, field.shape, &path, notes)).transpose()?;
+        let stringified = written.filter(|_| field.takes_integers).map(with_integers_as_strings);
+        let value =
+            stringified.as_ref().or(written).map(|value| shaped(value, field.shape, &path, notes)).transpose()?;
         let is_set = written.is_some_and(|value| !is_empty(value));
         if field.is_required && !is_set {
             return Err(Problem::invalid(format!("{path}: required, and must not be empty")));
@@ -82,6 +84,12 @@ fn object(written: &Map<String, Value>, fields: Fields, path: &str, notes: &mut 
         translated.insert(name, value);
     }
     Ok(Value::Object(translated))
+}
+
+fn with_integers_as_strings(list: &Value) -> Value {
+    let stringify = |item: &Value| if item.is_i64() { item.to_string().into() } else { item.clone() };
+
+    list.as_array().map_or_else(|| list.clone(), |items| items.iter().map(stringify).collect())
 }
 
 /// Rejects or notes the use of a field that is set.

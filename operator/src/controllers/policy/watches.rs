@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::{join_all, select_all};
 use kube::Client;
 use kube::runtime::watcher;
-use lictor_crds::policy::Kind;
+use lictor_crds::policy::{Kind, REVISION_WITH_PORTS};
 use lictor_crds::v1alpha1::ConsulDatacenter;
 
 use super::resource::{self, Resource};
@@ -64,7 +64,10 @@ impl Watches {
             let is_ours = self.definitions.get("", &kind.definition_name()).filter(|it| !it.is_terminating)?.is_ours;
             Some((*kind, Listed { is_ours, resources: cache.listed()? }))
         };
+        let intentions = self.definitions.get("", &Kind::ServiceIntentions.definition_name());
+
         Snapshot {
+            prunes_ports: intentions.is_some_and(|crd| crd.is_ours && crd.revision < REVISION_WITH_PORTS),
             datacenters: self.live_datacenters(),
             namespaces: self.namespaces.all().into_iter().map(|it| (it.name.clone(), it)).collect(),
             kinds: self.resources.iter().filter_map(listed).collect(),

@@ -46,6 +46,11 @@ pub(crate) fn patterns(name: &str) -> Vec<String> {
     patterns
 }
 
+/// Whether `pattern`, a name in an intention, matches the lower-case `name`.
+pub(super) fn matches(pattern: &str, name: &str) -> bool {
+    patterns(name).iter().any(|matching| matching == pattern)
+}
+
 /// Whether the normalized intentions `body` may contain `NAMESPACE_*`, without parsing it.
 pub(super) fn may_occur_in(body: &str) -> bool {
     body.contains("_*")
@@ -164,7 +169,6 @@ pub(crate) fn origin(source: &SourceIntention, destination: &str) -> Origin {
     let marked = || {
         let (description, pair) = source.description.strip_suffix(']')?.rsplit_once('[')?;
         let (from, to) = pair.split_once(" => ")?;
-        let matches = |pattern: &str, name: &str| patterns(name).iter().any(|it| it == pattern);
         let has_wildcard = namespace_of(from).or(namespace_of(to)).is_some();
         (has_wildcard && matches(from, &name) && matches(to, &destination)).then(|| Origin {
             source: from.to_owned(),

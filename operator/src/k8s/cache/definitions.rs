@@ -17,6 +17,8 @@ pub(crate) struct Definition {
     pub generation: i64,
     /// Whether Lictor has installed it, and not consul-k8s.
     pub is_ours: bool,
+    /// Which of Lictor's it is; 0 if that is unknown.
+    pub revision: u32,
     pub is_terminating: bool,
     /// The release of Gateway API that it is from; empty if it names none.
     pub bundle_version: String,
@@ -29,6 +31,7 @@ impl Caches {
             GROUPS.contains(&crd.name_any().split_once('.')?.1).then(|| Definition {
                 generation: crd.metadata.generation.unwrap_or_default(),
                 is_ours: crd.annotations().contains_key(REVISION_ANNOTATION),
+                revision: crd.annotations().get(REVISION_ANNOTATION).and_then(|value| value.parse().ok()).unwrap_or(0),
                 is_terminating: crd.metadata.deletion_timestamp.is_some(),
                 bundle_version: crd
                     .annotations()

@@ -13,6 +13,7 @@ use super::sync_fields::{ServiceKind, SyncFields};
 use crate::k8s::labels::parse_bool;
 use crate::k8s::labels::{DERIVED_NAME, HEALTH_PORT, IDENTITY_VOLUME, READINESS, SIDECAR, WARNINGS};
 use crate::k8s::names::INJECTED_LABEL;
+use crate::k8s::pod_spec::named_ports;
 
 /// Prefixes of the namespace annotations that the operator reads.
 const NAMESPACE_ANNOTATIONS: [&str; 2] = ["lictor.dev/", "openshift.io/sa.scc."];
@@ -251,7 +252,7 @@ impl From<&Pod> for CachedPod {
             name: pod.name_any(),
             uid: pod.uid().unwrap_or_default(),
             labels: pod.labels().clone(),
-            named_ports: named_ports(pod),
+            named_ports: pod.spec.as_ref().map(named_ports).unwrap_or_default(),
             is_injected: pod.labels().get(INJECTED_LABEL).is_some_and(|value| value == "true"),
             datacenter: datacenter_of(pod),
             ips: ips.filter_map(|it| it.ip.parse().ok()).collect(),
@@ -291,15 +292,6 @@ fn scraped_ports<'a>(service: &Service, targets: impl Iterator<Item = &'a Target
     }
     let port = annotation("prometheus.io/port").and_then(|port| port.parse().ok());
     port.map_or_else(|| targets.cloned().collect(), |port| vec![TargetPort::Number(port)])
-}
-
-fn named_ports(pod: &Pod) -> Vec<(String, u16)> {
-    let sidecars = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-    let sidecars = sidecars.filter(|it| it.name != SIDECAR && it.restart_policy.as_deref() == Some("Always"));
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers).chain(sidecars);
-    let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    let tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|it| it == "TCP"));
-    tcp.filter_map(|port| Some((port.name.clone()?, port.container_port.try_into().ok()?))).collect()
 }
 
 fn sidecar_ports(config: &PodConfig) -> Vec<u16> {

@@ -21,7 +21,7 @@ use crate::k8s::cluster;
 use crate::k8s::exposure::{is_redirected, plain_callers, reset_warning};
 use crate::k8s::injected::sidecar_ports;
 use crate::k8s::labels::{HEALTH_PORT, SIDECAR_HTTP_PORT, inbound_ports};
-use crate::k8s::pod_spec::{running_containers, tcp_ports};
+use crate::k8s::pod_spec::{named_ports, running_containers, tcp_ports};
 use crate::k8s::selection::selecting;
 
 /// What the manifests show about who connects to the pod.
@@ -70,6 +70,8 @@ pub(super) fn configure(
         let mut rules = transparent::rules(annotations, spec, context, redirect, &mut taken)?;
         rules.dns_port = rules.dns_port.map(|default| injection.config.dns_port.unwrap_or(default));
         injection.redirect = Some(rules);
+    } else {
+        injection.config.port_names = named_ports(spec);
     }
 
     // The metrics listener depends on the rules, and the rest of the rules on its port.

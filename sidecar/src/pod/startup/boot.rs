@@ -18,6 +18,7 @@ use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::enrollment::{Granted, LoginStore, Session, saving_to};
 use lictor_rpc::login::LoginConnection;
 use lictor_runtime::transport::SharedTransport;
+use lictor_types::intention_ports::DeclaredPorts;
 use lictor_types::{Credential, ServiceName};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -129,6 +130,7 @@ impl Shared {
 
         self.step.send_replace(Step::AwaitingIntentions);
         self.catch_up(member).await;
+        self.declare_ports(&inbounds, transparent.as_ref());
         self.open_inbound(&inbounds, inbound).await?;
 
         self.step.send_replace(Step::Registering);
@@ -397,6 +399,20 @@ impl Shared {
         }
 
         inbounds
+    }
+
+    /// Gives each service the names of its ports, and in a transparent pod also their protocols.
+    fn declare_ports(&self, inbounds: &[Inbound], transparent: Option<&Transparent>) {
+        for inbound in inbounds {
+            if let Some(transparent) = transparent {
+                transparent.declare_ports(inbound, &self.background_tasks);
+                continue;
+            }
+
+            let others = inbounds.iter().filter(|other| other.service != inbound.service);
+            let foreign = Vec::from_iter(others.map(|other| other.main_port));
+            inbound.declare_ports(DeclaredPorts::new(self.pod.config.port_names.clone(), &[], &foreign));
+        }
     }
 
     /// Opens each upstream's listener once its endpoints are known or `FIRST_INSTANCES` has elapsed.

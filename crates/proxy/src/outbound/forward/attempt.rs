@@ -110,7 +110,7 @@ impl Forward<'_> {
 
         let head = self.head_for(endpoint)?;
         let link = connection.link().clone();
-        let mut observation = Observation::begin(target, endpoint, exchange);
+        let mut observation = Observation::begin(target, endpoint, exchange, connector.port.is_none());
         let sent = tokio::select! {
             biased;
             sent = connection.send(head, self.body.attempt(self.hop), exchange) => sent,
@@ -238,7 +238,7 @@ impl Forward<'_> {
     /// The client's own connections to `endpoint` if it logs in there, or else the shared ones.
     fn pool(&self, endpoint: &Arc<Endpoint>) -> Arc<Pool> {
         let private = self.request.exchange.client.private_pools.get(endpoint, &self.request.head.headers);
-        private.unwrap_or_else(|| Arc::clone(endpoint.pool()))
+        private.unwrap_or_else(|| endpoint.http_pool(self.connector.port))
     }
 
     /// Completes when the attempt must end without its response.
@@ -292,7 +292,7 @@ impl Forward<'_> {
 
             let now = Instant::now();
             endpoint.failed(now);
-            endpoint.pool().clear();
+            endpoint.http_pool(self.connector.port).clear();
             self.pool(endpoint).clear();
 
             let others = Pick { excluded: std::slice::from_ref(endpoint), ..pick };
@@ -313,7 +313,7 @@ impl Forward<'_> {
         let target = backend.target_of(endpoint);
         if self.is_remote(target) {
             // Behind a load balancer, a probe may reach another gateway than the pooled connections do.
-            endpoint.pool().renew();
+            endpoint.http_pool(self.connector.port).renew();
         } else {
             probe::renew_unless_responsive(self.connector.dialer, &target.id, endpoint);
         }

@@ -37,6 +37,8 @@ struct Call<'a> {
     exchange: &'a Arc<Exchange>,
     /// Only the default balancer needs it.
     timing: Option<Timing>,
+    /// An instance's health is that of its main port, so no other call counts.
+    is_at_main_port: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -55,11 +57,17 @@ enum Moment {
 }
 
 impl<'a> Observation<'a> {
-    pub(super) fn begin(target: &'a Target, endpoint: &'a Arc<Endpoint>, exchange: &'a Arc<Exchange>) -> Self {
-        let timing = target.is_adaptive().then(|| Timing { sent: Instant::now(), is_counted: false });
+    pub(super) fn begin(
+        target: &'a Target,
+        endpoint: &'a Arc<Endpoint>,
+        exchange: &'a Arc<Exchange>,
+        is_at_main_port: bool,
+    ) -> Self {
+        let timing =
+            (is_at_main_port && target.is_adaptive()).then(|| Timing { sent: Instant::now(), is_counted: false });
         let waiting = timing.map(|_| endpoint.wait());
 
-        Self { call: Call { target, endpoint, exchange, timing }, waiting, is_finished: false }
+        Self { call: Call { target, endpoint, exchange, timing, is_at_main_port }, waiting, is_finished: false }
     }
 
     /// Counts the attempt as soon as it is slow, because a hanging instance yields no result. It has `waited` already.
@@ -97,7 +105,7 @@ impl<'a> Observation<'a> {
             }
         }
 
-        if is_grpc && grpc_status.is_none() {
+        if is_grpc && grpc_status.is_none() && self.call.is_at_main_port {
             if self.call.timing.is_some() && self.call.endpoint.recovers_by_head() {
                 self.call.count(None, "");
             }
@@ -153,7 +161,8 @@ impl Drop for PendingStatus {
         if symptom.is_some() {
             endpoint.observe_late_failure();
         }
-        Call { target: backend.target_of(endpoint), endpoint, exchange, timing: *timing }.count(symptom, reason);
+        let target = backend.target_of(endpoint);
+        Call { target, endpoint, exchange, timing: *timing, is_at_main_port: true }.count(symptom, reason);
     }
 }
 
@@ -182,7 +191,7 @@ impl Call<'_> {
     }
 
     fn count(&self, symptom: Option<Symptom>, reason: &'static str) {
-        let Self { target, endpoint, exchange, timing } = *self;
+        let Self { target, endpoint, exchange, timing, is_at_main_port: true } = *self else { return };
         if let Some(Timing { sent, is_counted: false }) = timing {
             target.observe_result(endpoint, symptom, sent, Instant::now());
         }

@@ -4,8 +4,10 @@
 //! - Edges are bounded, and fewer of them have series of their own. No call is lost at either bound: it counts for the
 //!   overflow peer.
 //! - A call enters exactly one summary.
+//! - The ports of an edge share its series, and count apart only in summaries and in the series of [`ports`].
 
 mod connection;
+mod ports;
 mod series;
 
 use std::collections::BTreeMap;
@@ -17,7 +19,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use lictor_runtime::metrics::prometheus::Encoder;
-use lictor_types::traffic::{AVOIDED_MAX, Counts, Direction, Edge, Histogram, OTHER_PEERS};
+use lictor_types::traffic::{AVOIDED_MAX, CalledPort, Counts, Direction, Edge, Histogram, OTHER_PEERS};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -28,12 +30,15 @@ use crate::telemetry::otlp::OpenSpan;
 use crate::telemetry::tap::Tap;
 use crate::telemetry::{Call, HttpCall};
 pub use connection::{OpenConnection, Rejection};
+use ports::{PortCalls, Ports};
 use series::ConnectionSeries;
 
 /// The most edges of one direction, so that both directions fit into one summary.
 const EDGES_MAX: usize = 500;
 /// The most edges of one direction that have connection series of their own.
 const EXPORTED_MAX: usize = 100;
+/// The most ports of one edge. The calls at further ones count without a port.
+const EDGE_PORTS_MAX: usize = 16;
 
 /// The edges of one direction.
 #[derive(Default)]
@@ -41,11 +46,14 @@ pub(crate) struct Edges {
     /// By edge and `peer` label, which differs from the peer's name for a subset.
     entries: Mutex<BTreeMap<(Edge, String), Entry>>,
     peers: Arc<Peers>,
+    ports: Ports,
     pub(crate) tap: Arc<Tap>,
 }
 
 struct Entry {
     metrics: Arc<EdgeMetrics>,
+    /// The same edge at each port.
+    at_ports: Vec<Arc<EdgeMetrics>>,
     /// Whether the connection series are its own, and not those of the overflow peer.
     is_exported: bool,
     /// Since when nothing has referred to the edge.
@@ -61,6 +69,7 @@ pub struct EdgeMetrics {
     /// The bytes of TCP connections for the next summary.
     unreported_bytes: Traffic,
     series: Arc<ConnectionSeries>,
+    port_calls: Option<Arc<PortCalls>>,
     /// Set by the first request, so that a TCP peer has no request series.
     requests: OnceLock<Arc<Peer>>,
     peers: Arc<Peers>,
@@ -106,28 +115,48 @@ impl Edges {
     /// The metrics of `edge`, whose series have `label` as their peer.
     pub(crate) fn get(&self, mut edge: Edge, label: &str) -> Arc<EdgeMetrics> {
         edge.peer.make_ascii_lowercase();
+        let port = edge.port.take();
         let (key, mut entries) = ((edge, label.to_ascii_lowercase()), self.entries.lock());
         if let Some(entry) = entries.get_mut(&key) {
-            entry.unused_since = None;
-            return Arc::clone(&entry.metrics);
+            return self.at_port(entry, port);
         }
+
         prune(&mut entries);
         if key.1 != OTHER && entries.values().filter(|it| it.is_exported).count() < EXPORTED_MAX {
-            return self.insert(&mut entries, key, None);
+            return self.at_port(self.insert(&mut entries, key, None), port);
         }
+
         let mut overflow = key.0.clone();
         overflow.peer = OTHER_PEERS.into();
-        let overflow = self.insert(&mut entries, (overflow, OTHER.into()), None);
+        let overflow = self.at_port(self.insert(&mut entries, (overflow, OTHER.into()), None), None);
         if entries.len() >= EDGES_MAX {
             return overflow;
         }
-        self.insert(&mut entries, key, Some(&overflow.series))
+        self.at_port(self.insert(&mut entries, key, Some(&overflow.series)), port)
+    }
+
+    /// The metrics of `entry` at `port`. The entry then counts as used.
+    fn at_port(&self, entry: &mut Entry, port: Option<CalledPort>) -> Arc<EdgeMetrics> {
+        entry.unused_since = None;
+        if let Some(existing) = entry.all().find(|metrics| metrics.edge.port == port) {
+            return Arc::clone(existing);
+        }
+        if entry.at_ports.len() >= EDGE_PORTS_MAX {
+            return Arc::clone(&entry.metrics);
+        }
+
+        let mut edge = entry.metrics.edge.clone();
+        edge.port = port;
+        let metrics = self.new_metrics(edge, &entry.metrics.label, Arc::clone(&entry.metrics.series));
+        entry.at_ports.push(Arc::clone(&metrics));
+        metrics
     }
 
     /// Adds the counts since the last call to `summary`.
     pub(crate) fn take_counts(&self, summary: &mut BTreeMap<Edge, Counts>) {
         let mut entries = self.entries.lock();
-        for Entry { metrics, .. } in entries.values() {
+        let mut taken = Vec::new();
+        for metrics in entries.values().flat_map(Entry::all) {
             let Unreported { mut counts, latency } = std::mem::take(&mut *metrics.unreported.lock());
             counts.request_bytes += metrics.unreported_bytes.forth.swap(0, Ordering::Relaxed);
             counts.response_bytes += metrics.unreported_bytes.back.swap(0, Ordering::Relaxed);
@@ -135,8 +164,15 @@ impl Edges {
                 counts.latency = Histogram::from_buckets(*buckets);
             }
             if !counts.is_empty() {
-                summary.entry(metrics.edge.clone()).or_default().add(&counts);
+                taken.push((metrics.edge.clone(), counts));
             }
+        }
+
+        // Without their ports, all edges fit into a summary.
+        let has_room = taken.len() <= EDGES_MAX;
+        for (mut edge, counts) in taken {
+            edge.port = edge.port.filter(|_| has_room);
+            summary.entry(edge).or_default().add(&counts);
         }
         prune(&mut entries);
     }
@@ -150,30 +186,42 @@ impl Edges {
         }
         drop(entries);
         self.peers.render(direction, out);
+        self.ports.render(out);
     }
 
     /// The entry of `key`. A new one counts in the `shared` series, or else in its own.
-    fn insert(
+    fn insert<'e>(
         &self,
-        entries: &mut BTreeMap<(Edge, String), Entry>,
+        entries: &'e mut BTreeMap<(Edge, String), Entry>,
         key: (Edge, String),
         shared: Option<&Arc<ConnectionSeries>>,
-    ) -> Arc<EdgeMetrics> {
-        let entry = entries.entry(key).or_insert_with_key(|(edge, label)| {
-            let metrics = EdgeMetrics {
-                edge: edge.clone(),
-                label: label.clone(),
-                unreported: Mutex::default(),
-                unreported_bytes: Traffic::default(),
-                series: shared.cloned().unwrap_or_default(),
-                requests: OnceLock::new(),
-                peers: Arc::clone(&self.peers),
-                tap: Arc::clone(&self.tap),
-            };
-            Entry { metrics: Arc::new(metrics), is_exported: shared.is_none(), unused_since: None }
-        });
-        entry.unused_since = None;
-        Arc::clone(&entry.metrics)
+    ) -> &'e mut Entry {
+        entries.entry(key).or_insert_with_key(|(edge, label)| Entry {
+            metrics: self.new_metrics(edge.clone(), label, shared.cloned().unwrap_or_default()),
+            at_ports: Vec::new(),
+            is_exported: shared.is_none(),
+            unused_since: None,
+        })
+    }
+
+    fn new_metrics(&self, edge: Edge, label: &str, series: Arc<ConnectionSeries>) -> Arc<EdgeMetrics> {
+        Arc::new(EdgeMetrics {
+            port_calls: edge.port.and_then(|port| self.ports.get(&edge.service, port.number)),
+            edge,
+            label: label.to_owned(),
+            unreported: Mutex::default(),
+            unreported_bytes: Traffic::default(),
+            series,
+            requests: OnceLock::new(),
+            peers: Arc::clone(&self.peers),
+            tap: Arc::clone(&self.tap),
+        })
+    }
+}
+
+impl Entry {
+    fn all(&self) -> impl Iterator<Item = &Arc<EdgeMetrics>> {
+        std::iter::once(&self.metrics).chain(&self.at_ports)
     }
 }
 
@@ -181,10 +229,15 @@ impl Edges {
 fn prune(entries: &mut BTreeMap<(Edge, String), Entry>) {
     let now = Instant::now();
     entries.retain(|_, entry| {
-        let Some(metrics) = Arc::get_mut(&mut entry.metrics) else { return true };
+        if entry.all().any(|metrics| Arc::strong_count(metrics) > 1) {
+            return true;
+        }
+
         // The request series have a retention of their own, which starts now.
-        metrics.requests.take();
-        let is_shared = entry.is_exported && Arc::strong_count(&metrics.series) > 1;
+        for metrics in entry.at_ports.iter_mut().chain([&mut entry.metrics]).filter_map(Arc::get_mut) {
+            metrics.requests.take();
+        }
+        let is_shared = entry.is_exported && Arc::strong_count(&entry.metrics.series) > entry.all().count();
         is_shared || now - *entry.unused_since.get_or_insert(now) < RETENTION
     });
 }
@@ -205,6 +258,7 @@ impl EdgeMetrics {
     pub(crate) fn finish_request(&self, request: &FinishedRequest<'_>, span: Option<Box<OpenSpan>>) {
         let FinishedRequest { head, peer_address, class, route, result, is_audited, duration, bytes } = *request;
         self.requests().closed(class, route, duration);
+        self.count_at_port(result);
         self.series.traffic.forth.fetch_add(bytes.0, Ordering::Relaxed);
         self.series.traffic.back.fetch_add(bytes.1, Ordering::Relaxed);
         {
@@ -261,6 +315,13 @@ impl EdgeMetrics {
         }
     }
 
+    #[inline]
+    fn count_at_port(&self, result: CallResult) {
+        if let Some(calls) = &self.port_calls {
+            calls.count(result);
+        }
+    }
+
     fn count_audited(&self) {
         self.unreported.lock().counts.audited += 1;
         if self.series.audited.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -276,13 +337,14 @@ impl EdgeMetrics {
         duration: Duration,
         (request_bytes, response_bytes): (u64, u64),
     ) -> Call {
-        let Edge { service, direction, peer, is_mtls, .. } = self.edge.clone();
+        let Edge { service, direction, peer, is_mtls, port, .. } = self.edge.clone();
         let (source, destination) = if direction == Direction::Inbound { (peer, service) } else { (service, peer) };
         Call {
             direction,
             source,
             destination,
             peer_address: peer_address.to_string(),
+            port: port.map(|port| port.number),
             is_mtls,
             failure: failure.into(),
             failed: result != CallResult::Succeeded,
@@ -324,6 +386,40 @@ mod tests {
         let mut out = Encoder::default();
         edges.render("inbound", &mut out);
         out.finish().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ports_count_apart_share_the_series_of_their_edge_and_fit_into_a_summary() {
+        let edges = Edges::default();
+        let summarize = |peers: usize| {
+            for (peer, port) in (0..peers).flat_map(|peer| [(peer, 80), (peer, 9102)]) {
+                let mut edge = Edge::new("web", Direction::Inbound, format!("caller-{peer}"), true);
+                edge.port = Some(CalledPort::other(port));
+                edges.get(edge.clone(), &edge.peer).reject(Rejection::Denied, &"");
+            }
+            let mut summary = BTreeMap::new();
+            edges.take_counts(&mut summary);
+            Vec::from_iter(summary.into_iter().map(|(edge, counts)| (edge.port.map(|port| port.number), counts.denied)))
+        };
+
+        assert_eq!(summarize(1), [(Some(80), 1), (Some(9102), 1)]);
+        let totals = Vec::from_iter(samples(&edges).into_iter().filter(|line| line.contains("denied")));
+        let labels = r#"direction="inbound",service="web",peer="caller-0",tls="true",outcome="denied""#;
+        assert_eq!(
+            totals,
+            [
+                &format!("lictor_sidecar_peer_connections_total{{{labels}}} 2"),
+                r#"lictor_sidecar_port_calls_total{service="web",port="80",result="denied"} 1"#,
+                r#"lictor_sidecar_port_calls_total{service="web",port="9102",result="denied"} 1"#,
+            ]
+        );
+        assert_eq!(summarize(300), [(None, 2); 300]);
+
+        for _ in 0..3 {
+            tokio::time::advance(RETENTION).await;
+            samples(&edges);
+        }
+        assert!(edges.entries.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]

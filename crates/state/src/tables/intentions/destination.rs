@@ -115,12 +115,14 @@ impl Destination {
     }
 
     fn joined(&self, source: &SourceIntention) -> Intention {
+        let own_meta = source.user_meta();
+
         Intention {
             destination: self.head.name.clone(),
             source: source.clone(),
             create_index: self.head.create_index,
             modify_index: self.head.modify_index,
-            meta: if source.own_meta.is_empty() { self.head.meta.clone() } else { source.own_meta.clone() },
+            meta: if own_meta.is_empty() { self.head.meta.clone() } else { own_meta },
         }
     }
 }

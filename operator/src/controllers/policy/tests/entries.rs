@@ -85,7 +85,7 @@ async fn source_whose_permissions_the_servers_go_on_refusing_is_denied() {
     cluster.settle(&mut job).await;
     assert_eq!(action(&cluster), "deny");
     let synced = cluster.condition(ServiceIntentions, "shop/api", "Synced");
-    assert!(synced.ends_with("until then, the sources that have new permissions are denied"), "{synced}");
+    assert!(synced.ends_with("until then, the sources that have new permissions or ports are denied"), "{synced}");
 
     cluster.apply(ServiceDefaults, "shop/api", "protocol: http");
     cluster.settle(&mut job).await;

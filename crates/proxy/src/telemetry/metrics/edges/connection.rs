@@ -66,6 +66,7 @@ impl EdgeMetrics {
             (Direction::Inbound, _) => CallResult::Failed,
         };
         self.count_rejection(rejection, result);
+        self.count_at_port(result);
         self.record_address(peer_address);
         if self.tap.has_sessions() {
             self.tap.publish(&self.call(peer_address, (result, rejection.label()), Duration::ZERO, (0, 0)));
@@ -152,6 +153,10 @@ impl OpenConnection {
 impl Drop for OpenConnection {
     fn drop(&mut self) {
         self.metrics.series.open.fetch_sub(1, Ordering::Relaxed);
+        if let Some(tcp) = &self.tcp {
+            self.metrics.count_at_port(tcp.end.0);
+        }
+
         if let Some(tcp) = self.tcp.as_ref().filter(|_| self.metrics.tap.has_sessions()) {
             let address = tcp.peer_address.map(|it| it.to_string()).unwrap_or_default();
             let call = self.metrics.call(&address, tcp.end, tcp.began.elapsed(), tcp.bytes);

@@ -1,0 +1,133 @@
+//! Whether the ports of a ServiceIntentions open what they name, in each pod of its destination. Pure.
+
+use lictor_crds::policy::Kind;
+use lictor_types::intention::WILDCARD;
+use lictor_types::intention_ports::{DeclaredPorts, NameError, PortRule};
+use serde_json::Value;
+
+use super::references::KnownServices;
+use super::resource::{Problem, Reason, Resource};
+use super::workloads::target_port;
+use super::{protocols, wildcards};
+use crate::k8s::cache::CachedPod;
+
+/// What the ServiceIntentions CRD of an earlier release does.
+pub(crate) const OUTDATED_CRD: &str = "the ServiceIntentions CRD is older than the operator, so Kubernetes drops `ports` \
+     and such a source may call every port: apply the chart's crds/, and then the resources again";
+
+/// One service of one pod, with its ports as its sidecar sees them.
+struct Receiver<'a> {
+    service: &'a str,
+    pod: &'a CachedPod,
+    main_port: Option<u16>,
+    declared: DeclaredPorts,
+}
+
+/// Reports the first port of `resource` that opens nothing. `reads_protocols` if Services declare them.
+pub(super) fn check(resource: &Resource, known: &KnownServices<'_>, reads_protocols: bool) -> Result<(), Problem> {
+    let rules = resource.desired.as_ref().map_or(&[][..], |desired| &desired.port_rules);
+    if rules.is_empty() {
+        return Ok(());
+    }
+
+    let mut receivers = Vec::new();
+    for (service, pods) in known.workloads.mesh_services() {
+        if wildcards::matches(&resource.target, service) {
+            receivers.extend(pods.iter().map(|pod| Receiver::new(service, pod, known, reads_protocols)));
+        }
+    }
+
+    for (field, rule) in rules {
+        check_names(field, rule, &receivers, resource.target.ends_with(WILDCARD))?;
+        check_protocols(field, rule, &receivers, known)?;
+    }
+    Ok(())
+}
+
+/// Of the many services of a wildcard, only one needs to have a name.
+fn check_names(field: &str, rule: &PortRule, receivers: &[Receiver<'_>], is_wildcard: bool) -> Result<(), Problem> {
+    for selector in &rule.ports {
+        let may_be_missing =
+            is_wildcard && receivers.iter().any(|receiver| receiver.declared.resolve(selector).is_ok());
+
+        for Receiver { pod, declared, .. } in receivers {
+            let error = match declared.resolve(selector) {
+                Ok(_) => continue,
+                Err(NameError::Unknown) if may_be_missing => continue,
+                Err(error) => error,
+            };
+
+            let hint = if pod.is_transparent { "" } else { "; outside transparent mode, only containers name ports" };
+            let message = format!(
+                "{field}: \"{selector}\" opens no port of the pod {}/{}, because {error}: use the port's number{hint}",
+                pod.namespace, pod.name
+            );
+            return Err(Problem::new(Reason::UnknownPort, message));
+        }
+    }
+    Ok(())
+}
+
+fn check_protocols(
+    field: &str,
+    rule: &PortRule,
+    receivers: &[Receiver<'_>],
+    known: &KnownServices<'_>,
+) -> Result<(), Problem> {
+    if rule.permissions.is_empty() {
+        return Ok(());
+    }
+
+    for Receiver { service, pod, main_port, declared } in receivers {
+        for port in rule.ports.iter().filter_map(|selector| declared.resolve(selector).ok()) {
+            let is_http = if Some(port) == *main_port {
+                has_http_protocol(service, known)
+            } else {
+                declared.http.contains(&port)
+            };
+            if !is_http {
+                let message = format!(
+                    "{field}: permissions and JWTs deny every call at port {port} of the pod {}/{}, which is not \
+                     declared to have HTTP: declare its protocol, or use action: allow",
+                    pod.namespace, pod.name
+                );
+                return Err(Problem::new(Reason::DeniesAll, message));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether the stored entries give the main port of `service` an HTTP protocol.
+fn has_http_protocol(service: &str, known: &KnownServices<'_>) -> bool {
+    let protocol = |kind: Kind, name: &str, pointer: &str| {
+        let entry: Value = known.entries.get(&kind)?.get(name)?.body.as_deref()?.parse().ok()?;
+        entry.pointer(pointer)?.as_str().filter(|protocol| !protocol.is_empty()).map(str::to_ascii_lowercase)
+    };
+
+    protocol(Kind::ServiceDefaults, service, "/Protocol")
+        .or_else(|| protocol(Kind::ProxyDefaults, "global", "/Config/protocol"))
+        .is_some_and(|protocol| lictor_proxy_config::Protocol::named(&protocol).is_http())
+}
+
+impl<'a> Receiver<'a> {
+    fn new(service: &'a str, pod: &'a CachedPod, known: &KnownServices<'_>, reads_protocols: bool) -> Self {
+        // Only a transparent pod learns of its Services.
+        let services = known.workloads.services_in(&pod.namespace).iter();
+        let selecting = services.filter(|service| pod.is_transparent && service.selects(&pod.labels));
+        let targets = selecting.flat_map(|service| {
+            service.ports.iter().filter_map(move |port| Some((&**service, port, target_port(port, pod)?)))
+        });
+        let protocols::PodPorts { names, mut http } = protocols::of_pod(pod, targets);
+        if !reads_protocols {
+            http.clear();
+        }
+
+        let (own, others): (Vec<_>, Vec<_>) =
+            pod.services.iter().partition(|(name, _)| name.eq_ignore_ascii_case(service));
+        let foreign = Vec::from_iter(others.into_iter().map(|(_, port)| *port));
+        let declared = DeclaredPorts::new(names, &http, &foreign);
+
+        Self { service, pod, main_port: own.first().map(|(_, port)| *port), declared }
+    }
+}
