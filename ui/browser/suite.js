@@ -133,6 +133,12 @@ test("an intention denies a call, and is taken back", async () => {
   const asked = "/v1/connect/intentions/check?source=web&destination=api";
   assert.deepEqual(await (await fetch(agent + asked, { headers: { "X-Consul-Token": token } })).json(), { Allowed: false });
   await row("web → api").click();
+  await page.getByRole("radio", { name: "Allow" }).check();
+  await page.getByLabel("Ports").fill("http, 9102");
+  await page.getByRole("button", { name: "Save" }).click();
+  await row("web → api").getByText("allowed only at http, 9102").waitFor();
+  await row("web → api").click();
+  assert.equal(await page.getByLabel("Ports").inputValue(), "http, 9102");
   await page.getByRole("button", { name: "Delete" }).click();
   // By its name: until the question is shown, the last dialog is the one that asks it.
   await page.getByRole("dialog", { name: "Delete", exact: true }).getByRole("button", { name: "Delete" }).click();

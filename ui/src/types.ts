@@ -1,5 +1,6 @@
 /** What the API answers, as far as the views read it. */
 
+import type { Port } from "./intention-ports";
 import type { Permission } from "./views/l7-permissions";
 
 export type Status = "passing" | "warning" | "critical";
@@ -90,6 +91,9 @@ export interface Intention {
   /** Absent where requests are looked at one by one. */
   Action?: "allow" | "deny" | "";
   Permissions?: Permission[] | null;
+  /** With them there is no action, and the permissions are `PortPermissions`. */
+  Ports?: Port[];
+  PortPermissions?: Permission[];
   Meta?: Record<string, string> | null;
   Description?: string;
 }

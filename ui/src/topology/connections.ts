@@ -6,7 +6,7 @@ import type { CatalogInstance, Intention, Upstream } from "../types";
 import { type DiscoveryChain, primaryTargets } from "./discovery-chain";
 
 /** `unknown`: the token may not check intentions for the destination, or its datacenter is unreachable. */
-export type Decision = "allowed" | "audited" | "denied" | "l7" | "unknown";
+export type Decision = "allowed" | "audited" | "denied" | "l7" | "ports" | "unknown";
 
 /** A service at the other end of a connection. The name `*` stands for all services that are not listed. */
 interface Neighbor {
@@ -103,8 +103,10 @@ async function declaredUpstreams({ dc, service, signal }: Inputs): Promise<Neigh
 
 /** The server decides, because ACLs may hide intentions from the list and only the server knows the default policy. */
 async function decide({ intentions, signal }: Inputs, dc: string, source: string, destination: string): Promise<Decision> {
-  // The check endpoint reports every L7 intention as a denial.
-  if (effectiveIntention(intentions, source, destination)?.Permissions?.length) return "l7";
+  // The check endpoint reports every intention with permissions or ports as a denial.
+  const intention = effectiveIntention(intentions, source, destination);
+  if (intention?.Ports?.length) return "ports";
+  if (intention?.Permissions?.length) return "l7";
   const url = v1(dc, ["connect", "intentions", "check"], { source: source === "*" ? UNLISTED_SERVICE : source, destination });
   return ask<{ Allowed: boolean; Audited?: boolean }>(url, { signal }).then(
     ({ data }) => {

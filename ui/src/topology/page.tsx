@@ -13,6 +13,7 @@ const DECISIONS: Record<Decision, { symbol: string; word: string; variant: strin
   audited: { symbol: "◇", word: "allowed and audited", variant: "warning dashed" },
   denied: { symbol: "✕", word: "denied", variant: "critical dashed" },
   l7: { symbol: "◆", word: "L7 rules", variant: "warning" },
+  ports: { symbol: "◆", word: "some ports", variant: "warning" },
   unknown: { symbol: "?", word: "unknown", variant: "dashed" },
 };
 

@@ -94,6 +94,7 @@ const WARNINGS = {
   none: undefined,
   deny: "An intention denies this caller explicitly. This change replaces it.",
   l7: "L7 rules decide this caller's requests. This change replaces them, and allows every request.",
+  ports: "This caller may call only some ports. This change allows every port: to open one more, add it to the source instead.",
 };
 
 function Remedy({ dc, source, destination }: { dc: string; source: Workload; destination: Workload }) {

@@ -21,6 +21,17 @@ spec:
       action: allow`);
 });
 
+test("another source retains its ports", () => {
+  const { manifest } = allow("shop_web", { ...OWNED, Sources: [{ Name: "shop_prometheus", Ports: ["metrics", 9102] }] });
+  expect(sources(manifest)).toBe(`- name: prometheus
+  action: allow
+  ports:
+    - metrics
+    - 9102
+- name: web
+  action: allow`);
+});
+
 test("the existing resource keeps its name and its other sources", () => {
   const Permissions = [{ Action: "allow", HTTP: { PathPrefix: "/v1", Methods: ["GET"] } }];
   const Sources = [{ Name: "billing", Permissions, Precedence: 9 }, { Name: "shop_web", Action: "deny" }, { Name: "shop_web", Peer: "east", Action: "deny" }];

@@ -1,5 +1,6 @@
 /** Writes the intention that would allow an edge, merged with the destination's other intentions. */
 
+import type { Port } from "../intention-ports";
 import { AUDIT_SOURCE, type Workload } from "./api";
 import { isNamespaced, shortName, sourceOf } from "./summary";
 
@@ -9,6 +10,8 @@ interface Source {
   SamenessGroup?: string;
   Action?: string;
   Permissions?: unknown[] | null;
+  Ports?: Port[];
+  PortPermissions?: unknown[];
   Description?: string;
 }
 
@@ -22,7 +25,7 @@ export interface IntentionsEntry {
 
 export interface Remedy {
   /** What the destination's intentions say about the source today. */
-  current: "none" | "allow" | "deny" | "l7";
+  current: "none" | "allow" | "deny" | "l7" | "ports";
   /** The ServiceIntentions resource that the manifest replaces, as `NAMESPACE/NAME`. */
   resource?: string;
   format: "kubernetes" | "config entry";
@@ -42,7 +45,7 @@ export function remedy(source: Workload, destination: Workload, entry: Intention
   const caller = sourceOf(source);
   const isCaller = (it: Source) => (it.Peer ?? "") === (caller.Peer ?? "") && !it.SamenessGroup && it.Name.toLowerCase() === caller.Name.toLowerCase();
   const existing = stored.find(isCaller);
-  const current = !existing ? "none" : existing.Permissions?.length ? "l7" : existing.Action === "allow" ? "allow" : "deny";
+  const current = !existing ? "none" : existing.Ports?.length ? "ports" : existing.Permissions?.length ? "l7" : existing.Action === "allow" ? "allow" : "deny";
   const withCaller = (sources: Source[]) => [...sources.filter((it) => !isCaller(it)).map(writable), { ...caller, Action: "allow" }];
   const owner = entry?.Meta?.[OWNER];
   const command = owner || caller.Peer ? undefined : `lictor intention create -replace -allow ${quote(source.Service)} ${quote(destination.Service)}`;
@@ -57,7 +60,7 @@ export function remedy(source: Workload, destination: Workload, entry: Intention
   const [namespace = "", name] = resource?.split("/") ?? [destination.Namespace || owner?.split("/")[0], fallbackName];
   const areNamesShort = isNamespaced(destination) || isNamespaced(source);
   const reference = (meshName: string) => (areNamesShort ? shortReference(meshName, namespace) : { name: meshName });
-  const sources = withCaller(declared).map(({ Name, ...rest }: Source) => ({ ...(rest.SamenessGroup ? { Name } : reference(Name)), ...rest }));
+  const sources = withCaller(declared).map(inResource).map(({ Name, ...rest }: Source) => ({ ...(rest.SamenessGroup ? { Name } : reference(Name)), ...rest }));
   const manifest = {
     apiVersion: "consul.hashicorp.com/v1alpha1",
     kind: "ServiceIntentions",
@@ -84,7 +87,22 @@ function shortReference(meshName: string, ownNamespace: string): { name: string;
 }
 
 /** Drops the fields that the servers compute. */
-const writable = ({ Name, Peer, SamenessGroup, Action, Permissions, Description }: Source): Source => ({ Name, Peer, SamenessGroup, Action, Permissions, Description });
+const writable = ({ Name, Peer, SamenessGroup, Action, Permissions, Ports, PortPermissions, Description }: Source): Source => ({
+  Name,
+  Peer,
+  SamenessGroup,
+  Action,
+  Permissions,
+  Ports,
+  PortPermissions,
+  Description,
+});
+
+/** In a resource, a source with ports has an action or permissions like any other. */
+function inResource({ PortPermissions, ...source }: Source): Source {
+  if (!source.Ports?.length) return source;
+  return PortPermissions ? { ...source, Permissions: PortPermissions } : { ...source, Action: "allow" };
+}
 
 /** Drops the fields that are unset or have their zero value. */
 function prune(value: unknown): unknown {

@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 import { put, remove, v1 } from "../api";
 import { useAnswer, useOnce, useSearch } from "../hooks";
+import { grant, parsePorts } from "../intention-ports";
 import { isMisspelt, meshName } from "../namespaces";
 import { Delete, Dialog, Filtered, Nothing, Problem, Rows, Search, useDoing } from "../parts";
 import { AUDIT_SOURCE } from "../traffic/api";
@@ -8,7 +9,8 @@ import type { Intention } from "../types";
 import { L7Permissions } from "./l7-permissions";
 
 /** What an intention says of its caller, in words. */
-export function verdict(intention: Pick<Intention, "Action" | "Permissions">) {
+export function verdict(intention: Pick<Intention, "Action" | "Permissions" | "Ports" | "PortPermissions">) {
+  if (intention.Ports?.length) return <span class="verdict">{`${intention.PortPermissions ? "L7 rules" : "allowed"} only at ${intention.Ports.join(", ")}`}</span>;
   if (intention.Permissions?.length) return <span class="verdict">L7 rules</span>;
   return intention.Action === "allow" ? <span class="verdict passing">allowed</span> : <span class="verdict critical">denied</span>;
 }
@@ -64,8 +66,9 @@ export function Intentions({ dc }: { dc: string }) {
 function Form({ dc, services, of, close }: { dc: string; services: string[]; of: Intention | undefined; close: () => void }) {
   const [source, from] = useState(of?.SourceName ?? "");
   const [destination, to] = useState(of?.DestinationName ?? "");
-  const [action, decide] = useState(of?.Permissions?.length ? "l7" : of?.Action || "allow");
-  const [permissions, setPermissions] = useState(of?.Permissions ?? []);
+  const [permissions, setPermissions] = useState(of?.PortPermissions ?? of?.Permissions ?? []);
+  const [action, decide] = useState(permissions.length > 0 ? "l7" : of?.Action || "allow");
+  const [ports, setPorts] = useState(of?.Ports?.join(", ") ?? "");
   const [description, describe] = useState(of?.Description ?? "");
   const { problem, isBusy, run } = useDoing();
   const stored = (name: string): string => (of ? name : meshName(name, services).name);
@@ -78,7 +81,7 @@ function Form({ dc, services, of, close }: { dc: string; services: string[]; of:
     event.preventDefault();
     void run(async () => {
       if (action === "l7" && permissions.length === 0) throw new Error("An L7 intention needs at least one permission.");
-      const decision = action === "l7" ? { Permissions: permissions } : { Action: action };
+      const decision = action === "deny" ? { Action: action } : grant(action === "l7" ? permissions : undefined, parsePorts(ports));
       await put(exact, JSON.stringify({ SourceType: "consul", ...decision, Description: description, Meta: of?.Meta ?? undefined }));
       close();
     });
@@ -108,6 +111,12 @@ function Form({ dc, services, of, close }: { dc: string; services: string[]; of:
             </label>
           ))}
         </fieldset>
+        {action !== "deny" && (
+          <label>
+            Ports
+            <input spellcheck={false} value={ports} placeholder="Numbers or names, such as http, 9102; all others are denied" onInput={(event) => setPorts(event.currentTarget.value)} />
+          </label>
+        )}
         {action === "l7" && <L7Permissions value={permissions} onChange={setPermissions} />}
         <label>
           Description

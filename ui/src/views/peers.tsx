@@ -40,7 +40,7 @@ export function Peers({ dc }: { dc: string }): VNode {
 
 function Peer({ peering, entries }: { peering: Peering; entries: IntentionsEntry[] }): VNode {
   const { Name, State, LastError, PeerServerAddresses, Remote, StreamStatus } = peering;
-  const intentions = entries.flatMap((entry) => (entry.Sources ?? []).filter((it) => it.Peer === Name).map((it) => `${it.Name} → ${entry.Name}: ${it.Action ?? "L7 rules"}`));
+  const intentions = entries.flatMap((entry) => (entry.Sources ?? []).filter((it) => it.Peer === Name).map((it) => `${it.Name} → ${entry.Name}: ${it.Ports ? `only at ${it.Ports.join(", ")}` : (it.Action ?? "L7 rules")}`));
   const status = State === "ACTIVE" ? "passing" : ["FAILING", "TERMINATED"].includes(State) ? "critical" : "warning";
   return (
     <section aria-label={Name}>
