@@ -41,6 +41,7 @@ mod operations;
 mod peering;
 mod platforms;
 mod plugin;
+mod ports;
 mod pruning;
 mod reports;
 mod routing;
@@ -175,8 +176,27 @@ fn reports() {
         phase("start", 300, reports::start),
         phase("plain-text", 60, reports::datacenter_without_a_profile_reports_plain_text),
         phase("seeds", 5400, reports::agree_with_real_calls),
+        phase("released", 5400, reports::agree_beside_released_sidecars).needs(V0_5_0),
     ];
     suite::run("reports", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn ports() {
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        phase("chart", 120, twin::chart),
+        phase("application-image", 800, sidecars::load_application_image),
+        phase("start", 600, ports::start),
+        phase("grpc", 120, ports::grpc_calls_spread),
+        phase("suggestion", 300, ports::observed_ports_become_intentions),
+        phase("intentions", 400, ports::each_caller_reaches_only_its_ports),
+        phase("outdated-crd", 120, ports::outdated_crd_is_reported),
+    ];
+    suite::run("ports", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! A pod with the sidecar of an earlier release calls new sidecars and is called by them.
 
 use lictor_tests::released::Release;
+use serde_json::Value;
 
 use crate::{
     Fixture,
     fleet::{CLIENTS, OLD_UPSTREAM},
-    harness::Outcome,
+    harness::{Harness, Outcome},
     images,
     manifests::{self, API, APPS, INJECT, Workload, allow},
 };
@@ -16,16 +17,7 @@ pub(crate) fn talks_with_new_ones(fixture: &Fixture, release: Release) -> Outcom
     let annotations = &[INJECT, ("lictor.dev/upstreams", "quick:9001,spread:9002")];
     let workload = Workload { annotations, ..Workload::injected("old", API) };
     harness.apply(&manifests::list([workload.account(), workload.service(), allow(APPS, "old", CLIENTS)]))?;
-    // The injector retains an image that was changed after it had run.
-    let file = harness.write("old.json", &workload.pod().to_string())?;
-    let mut pod = harness.kubectl_json(&["create", "--dry-run=server", "-f", &file])?;
-    pod["spec"]["initContainers"][0]["image"] = image.as_str().into();
-    harness.apply(&pod)?;
-    harness.kubectl(&["wait", "-n", APPS, "--for=condition=Ready", "pod/old", "--timeout=28s"])?;
-    let running = harness.kubectl_json(&["get", "-n", APPS, "pod/old"])?;
-    if running["spec"]["initContainers"][0]["image"] != image {
-        return Err(format!("the pod does not run the old sidecar: {}", running["spec"]));
-    }
+    start_pod(harness, &workload.pod(), &image)?;
 
     let (old, clients) = (harness.process_of(APPS, "old")?, harness.clients()?);
     harness.wait_for_response(&old, "http://127.0.0.1:9001", "api on quick-")?;
@@ -34,4 +26,22 @@ pub(crate) fn talks_with_new_ones(fixture: &Fixture, release: Release) -> Outcom
     harness.wait_for_response(&clients.transparent, "http://old.apps", "api on old")?;
     crate::capture::post_and_find_no_plain_text(harness, &clients.transparent, "http://old.apps", 2)?;
     harness.kubectl(&["delete", "-n", APPS, "pod/old", "--timeout=20s"]).map(drop)
+}
+
+/// Starts `pod` with a sidecar of `image`, and waits until it is ready.
+pub(crate) fn start_pod(harness: &Harness, pod: &Value, image: &str) -> Outcome {
+    let [namespace, name] = ["namespace", "name"].map(|field| pod["metadata"][field].as_str().unwrap_or_default());
+
+    // The injector retains an image that was changed after it had run.
+    let file = harness.write("old.json", &pod.to_string())?;
+    let mut injected = harness.kubectl_json(&["create", "--dry-run=server", "-f", &file])?;
+    injected["spec"]["initContainers"][0]["image"] = image.into();
+    harness.apply(&injected)?;
+
+    harness.kubectl(&["wait", "-n", namespace, "--for=condition=Ready", "pod", name, "--timeout=28s"])?;
+    let running = harness.kubectl_json(&["get", "-n", namespace, "pod", name])?;
+    if running["spec"]["initContainers"][0]["image"] != image {
+        return Err(format!("the pod does not run the old sidecar: {}", running["spec"]));
+    }
+    Ok(())
 }

@@ -13,7 +13,7 @@ mod setup;
 
 use std::{collections::BTreeMap, env, ops::Range, thread, time::Duration};
 
-use lictor_tests::size::sized;
+use lictor_tests::{released::V0_5_0, size::sized};
 use parking_lot::Mutex;
 
 use self::{
@@ -26,7 +26,7 @@ use self::{
 use crate::{
     Fixture,
     harness::{Harness, Outcome},
-    install, plugin, seconds,
+    images, install, plugin, seconds,
 };
 
 /// Longer than the operator waits before it closes a service whose restriction the servers refuse.
@@ -85,6 +85,16 @@ pub(crate) fn agree_with_real_calls(fixture: &Fixture) -> Outcome {
 
     harness.log(&format!("summary: seeds {seeds:?} agree: {}", tally.into_inner()));
     Ok(())
+}
+
+/// The same seeds, while one caller and one backend of each mesh have the sidecar of the last release.
+pub(crate) fn agree_beside_released_sidecars(fixture: &Fixture) -> Outcome {
+    let image = images::load_release(&fixture.harness, V0_5_0)?;
+    for mesh in &MESHES {
+        mesh.restart_with_image(&fixture.harness, &image.name)?;
+    }
+
+    agree_with_real_calls(fixture)
 }
 
 /// The first `count` seeds, unless `LICTOR_SEEDS=FIRST..END` selects others.

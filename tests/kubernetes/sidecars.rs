@@ -22,7 +22,7 @@ use crate::{
 
 const SHOP: &str = "shop";
 /// Has the sample, and the Go program that serves and calls in HTTP and gRPC.
-const APPLICATION_IMAGE: &str = "ci.local/load:dev";
+pub(crate) const APPLICATION_IMAGE: &str = "ci.local/load:dev";
 /// Another binary of Lictor.
 const NEXT_IMAGE: &str = "ci.local/lictor:next";
 /// The Services of the Go program: each with its kind of workload, its protocol and its replicas.
@@ -36,8 +36,7 @@ const DENIED: &str = "intruder";
 /// Selects the 20 pods that are upgraded.
 const SELECTOR: &str = "app notin (intruder)";
 
-/// Loads the images. The next one has `LICTOR_NEXT_BINARY`, or else a copy of the binary with another digest.
-pub(crate) fn load_images(Fixture { harness, .. }: &Fixture) -> Outcome {
+pub(crate) fn load_application_image(Fixture { harness, .. }: &Fixture) -> Outcome {
     let load = cache().join("traffic/load").display().to_string();
     let mut build = Command::new("go");
     build.current_dir(repository().join("tests/traffic/twin/go")).envs([("CGO_ENABLED", "0"), ("GOWORK", "off")]);
@@ -46,7 +45,12 @@ pub(crate) fn load_images(Fixture { harness, .. }: &Fixture) -> Outcome {
     let files = [format!("{load}=/load"), format!("{}=/sample", images::binary("SAMPLE_BINARY")?)];
     let arguments =
         ["image-once", APPLICATION_IMAGE, "--user", "65532", "--entrypoint", "/sample", &files[0], &files[1]];
-    harness.script(seconds(60), &arguments)?;
+    harness.script(seconds(60), &arguments).map(drop)
+}
+
+/// Loads the images. The next one has `LICTOR_NEXT_BINARY`, or else a copy of the binary with another digest.
+pub(crate) fn load_images(fixture @ Fixture { harness, .. }: &Fixture) -> Outcome {
+    load_application_image(fixture)?;
 
     if let Ok(binary) = env::var("LICTOR_NEXT_BINARY") {
         return images::load_once(harness, NEXT_IMAGE, &binary);

@@ -16,11 +16,12 @@ use crate::workspace::Workspace;
 pub(crate) const SUITES: &[Suite] = &[
     Suite::new("mesh", "install, injection, mTLS, transparent mode, faults, uninstall").uses(&released::ALL),
     Suite::new("tutorial", "the commands of the tutorial and the README's quickstart; a short phase for most features"),
-    Suite::new("reports", "for generated policies, what Lictor reports agrees with real calls"),
+    Suite::new("reports", "for generated policies, what Lictor reports agrees with real calls").uses(&[V0_5_0]),
     Suite::new("twin", "a generated workload does as well in the mesh as without it"),
     Suite::new("short_adoption", "a Consul with one server and a node agent moves by the guide"),
     Suite::new("released_twin", "the same seeds find the faults of release 0.5.0").full_only().uses(&[V0_5_0]),
     Suite::new("sidecars", "a sidecar is upgraded, hangs and crashes, and its application goes on").full_only(),
+    Suite::new("ports", "a pod with HTTP, gRPC, a database port and metrics, each with its callers").full_only(),
     Suite::new("applications", "PostgreSQL, MariaDB, etcd, Redis, nginx and ordinary manifests, unchanged").full_only(),
     Suite::new("operations", "scaling, rotation, node faults, recovery, monitoring, the plugin").full_only(),
     Suite::new("backup", "backups, schedules and restores, with a volume and with S3").full_only(),

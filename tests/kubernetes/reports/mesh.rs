@@ -9,7 +9,7 @@ use crate::{
     applications::apply_datacenter,
     harness::{Harness, Outcome, Pod, Process},
     manifests::{self, INJECT, Workload},
-    seconds,
+    old_sidecar, seconds,
 };
 
 pub(super) const CALLERS: [&str; 2] = ["web", "batch"];
@@ -25,6 +25,12 @@ pub(super) const DENIER: &str = "veto";
 pub(super) const PROVIDER: &str = "sso";
 /// The callers' upstreams without a profile.
 pub(super) const UPSTREAMS: &str = "api:9001,spare:9002,idle:9003";
+
+/// The backends' ports with the profile, besides the main one: each name with its number, and whether it declares HTTP.
+pub(super) const OTHER_PORTS: [(&str, u16, bool); 2] = [("metrics", 9102, true), ("raw", 7000, false)];
+/// The names of the main port in the container, and with the profile in the Service.
+pub(super) const MAIN_NAMES: [&str; 2] = ["app", "main"];
+pub(super) const MAIN_PORT: u16 = 8080;
 
 pub(super) const MESHES: [Mesh; 2] = [
     Mesh { servers: "first", namespace: "shop", has_profile: true, default_intention: "deny" },
@@ -94,10 +100,46 @@ impl Mesh {
                 with_probe: false,
                 ..Workload::injected(name, &arguments)
             };
-            objects.extend([workload.account(), workload.service(), workload.deployment(1)]);
+            let (mut service, mut deployment) = (workload.service(), workload.deployment(1));
+            deployment["spec"]["template"]["spec"]["containers"][0]["ports"][0]["name"] = MAIN_NAMES[0].into();
+            if self.has_profile && BACKENDS.contains(&name) {
+                add_other_ports(name, &mut service, &mut deployment);
+            }
+            objects.extend([workload.account(), service, deployment]);
         }
         Ok(objects)
     }
+
+    /// Gives the last caller and the last backend a sidecar of `image`.
+    pub(super) fn restart_with_image(&self, harness: &Harness, image: &str) -> Outcome {
+        for name in [CALLERS[1], BACKENDS[1]] {
+            let deployment = format!("deployment/{name}");
+            let mut pod = harness.kubectl_json(&["get", "-n", self.namespace, &deployment])?["spec"]["template"].take();
+            (pod["apiVersion"], pod["kind"]) = ("v1".into(), "Pod".into());
+            (pod["metadata"]["name"], pod["metadata"]["namespace"]) = (name.into(), self.namespace.into());
+
+            harness.kubectl(&["scale", "-n", self.namespace, &deployment, "--replicas=0"])?;
+            let selector = format!("app={name}");
+            harness.run(seconds(65), &["kubectl", "delete", "pod", "-n", self.namespace, "-l", &selector])?;
+            old_sidecar::start_pod(harness, &pod, image)?;
+        }
+        Ok(())
+    }
+}
+
+fn add_other_ports(name: &str, service: &mut Value, deployment: &mut Value) {
+    let main_port = json!({"name": MAIN_NAMES[1], "port": 80, "targetPort": MAIN_PORT});
+    let mut ports = vec![main_port];
+    let containers = &mut deployment["spec"]["template"]["spec"]["containers"];
+    let mut servers = vec![containers[0].take()];
+
+    for (port_name, port, is_http) in OTHER_PORTS {
+        ports.push(json!({"name": port_name, "port": port, "appProtocol": is_http.then_some("http")}));
+        servers.push(manifests::container(port_name, &["shop", &port.to_string(), "--name", name]));
+    }
+
+    service["spec"]["ports"] = ports.into();
+    *containers = servers.into();
 }
 
 pub(super) fn start_all(harness: &Harness) -> Outcome {

@@ -52,6 +52,7 @@ pub(super) enum Verdict {
     Audited,
     Denied,
     PerRequest,
+    PerPort,
 }
 
 /// How often each outcome has occurred, which shows what the seeds cover.
@@ -182,11 +183,14 @@ fn observe_call(mesh: &RunningMesh<'_>, call: &Call) -> Outcome<ObservedCall> {
     })
 }
 
-fn url(mesh: &RunningMesh<'_>, Call { service, by_name, path, .. }: &Call) -> String {
+fn url(mesh: &RunningMesh<'_>, Call { service, by_name, port: other_port, path, .. }: &Call) -> String {
     let port = UPSTREAMS.split(',').find_map(|upstream| upstream.strip_prefix(service)?.strip_prefix(':'));
     match port {
         Some(port) if !by_name => format!("http://127.0.0.1:{port}{path}"),
-        _ => format!("http://{service}.{}.svc.{}{path}", mesh.spec.namespace, mesh.harness.domain),
+        _ => {
+            let port = other_port.unwrap_or(80);
+            format!("http://{service}.{}.svc.{}:{port}{path}", mesh.spec.namespace, mesh.harness.domain)
+        }
     }
 }
 
@@ -203,6 +207,7 @@ fn check_intention(mesh: &RunningMesh<'_>, source: &str, destination: &str) -> O
         "Allowed" if err.contains("audit mode") => Ok(Verdict::Audited),
         "Allowed" => Ok(Verdict::Allowed),
         "Denied" if err.contains("L7 permissions") => Ok(Verdict::PerRequest),
+        "Denied" if err.contains("has the ports") => Ok(Verdict::PerPort),
         "Denied" => Ok(Verdict::Denied),
         _ => Err(format!("lictor intention check printed: {out}{err}")),
     }
@@ -220,6 +225,9 @@ fn verdict_of_ui(mesh: &RunningMesh<'_>, source: &str, destination: &str) -> Out
     };
     let find_to = |to: &str| [&source, &of_namespace, "*"].into_iter().find_map(|from| find(from, to));
     let deciding = find_to(&destination).or_else(|| find_to("*"));
+    if deciding.is_some_and(|intention| intention["Ports"].is_array()) {
+        return Ok(Verdict::PerPort);
+    }
     if deciding.is_some_and(|intention| intention["Permissions"][0].is_object()) {
         return Ok(Verdict::PerRequest);
     }
@@ -242,9 +250,13 @@ impl Tally {
             Ok(response) => format!("status {}", response.status),
             Err(_) => "no response".to_owned(),
         });
+        let at_ports = observation.calls.iter().filter(|call| call.checked == Verdict::PerPort).map(|call| {
+            let is_served = call.response.as_ref().is_ok_and(|response| response.status == 200);
+            format!("{} with ports", if is_served { "served" } else { "not served" })
+        });
         let reasons = observation.resources.iter().filter_map(rules::false_reason).map(str::to_owned);
 
-        for outcome in calls.chain(reasons) {
+        for outcome in calls.chain(at_ports).chain(reasons) {
             *self.0.entry(outcome).or_default() += 1;
         }
     }

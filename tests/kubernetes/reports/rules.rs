@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{
-    mesh::{ALLOWER, DENIER, PROVIDER},
+    mesh::{ALLOWER, DENIER, MAIN_NAMES, MAIN_PORT, OTHER_PORTS, PROVIDER},
     observe::{Observation, ObservedCall, Verdict, string},
     setup::Jwt,
 };
@@ -50,12 +50,25 @@ fn check_restrictions(observed: &ObservedCall, observation: &Observation) -> Che
     let call = &observed.call;
 
     let authorizer = observation.defaults(service).map_or(&Value::Null, |defaults| &defaults["spec"]["externalAuth"]);
-    if authorizer.is_object() && authorizer["service"] != ALLOWER {
+    if authorizer.is_object() && (authorizer["service"] != ALLOWER || call.port.is_some()) {
         return Err("a call has passed an authorizer that allows none");
     }
 
     let Some(spec) = observation.intentions(service).map(|intentions| &intentions["spec"]) else { return Ok(()) };
     let Some(source) = items(&spec["sources"]).find(|source| source["name"] == call.caller) else { return Ok(()) };
+
+    let is_called = |selector: &Value| match OTHER_PORTS.iter().find(|(_, port, _)| Some(*port) == call.port) {
+        Some((name, port, _)) => selector == name || selector == port,
+        None => *selector == MAIN_PORT || MAIN_NAMES.contains(&string(selector)),
+    };
+    let is_open = match source["ports"].as_array() {
+        Some(selectors) => selectors.iter().any(is_called),
+        None => call.port.is_none() || source["permissions"].is_null() && spec["jwt"].is_null(),
+    };
+    if !is_open {
+        return Err("a call has reached a port that its source lacks");
+    }
+
     let matches = |permission: &&Value| {
         let methods = &permission["http"]["methods"];
         call.path.starts_with(string(&permission["http"]["pathPrefix"]))
@@ -100,7 +113,7 @@ fn check_verdicts(observed: &ObservedCall) -> Checked {
         Verdict::Allowed => step["result"] == "ok",
         Verdict::Audited => string(&step["message"]).contains("only audit mode"),
         Verdict::Denied => step["result"] == "failed",
-        Verdict::PerRequest => string(&step["message"]).contains("the intention"),
+        Verdict::PerRequest | Verdict::PerPort => string(&step["message"]).contains("the intention"),
     };
     if agrees { Ok(()) } else { Err("intention check and why differ") }
 }
@@ -144,7 +157,11 @@ fn check_migration(resource: &Value, observation: &Observation) -> Checked {
         format!("{} {}/{} ", string(&resource["kind"]), string(&resource["metadata"]["namespace"]), name(resource));
     let is_unchecked = items(&observation.migration["skipped"]).any(|line| string(line).contains(&id));
 
+    // consul-k8s has no such field, and whether it opens a port depends on the running pods.
+    let has_ports = items(&resource["spec"]["sources"]).any(|source| source["ports"].is_array());
+
     match false_reason(resource) {
+        Some("UnknownPort" | "DeniesAll" | "OldSidecar") if has_ports => Ok(()),
         None if finding["result"] == "refused" => Err("migrate check refuses a resource that is enforced"),
         // These are the user's choice, and the datacenter's.
         None | Some("Audit" | "Bypassed") => Ok(()),
@@ -201,6 +218,8 @@ impl ObservedCall {
             Ok(401) => self.call.jwt == Jwt::Forged && warns("JWT is valid"),
             Ok(404) => warns(&format!("the authorizer {DENIER} decides")),
             Ok(429) => warns("1 requests per second"),
+            // The caller's proxy responds so to a reset at another port that has HTTP.
+            Ok(502 | 503) => self.call.port.is_some() && warns("1 connections per second"),
             Ok(_) => false,
             Err(_) => warns("1 connections per second"),
         }

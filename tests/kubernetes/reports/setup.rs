@@ -5,7 +5,7 @@ use std::fmt;
 use lictor_runtime::{Rng, SeededRng};
 use serde_json::{Value, json};
 
-use super::mesh::{ALLOWER, BACKENDS, CALLERS, DENIER, IDLE, Mesh, PROVIDER};
+use super::mesh::{ALLOWER, BACKENDS, CALLERS, DENIER, IDLE, MAIN_NAMES, MAIN_PORT, Mesh, OTHER_PORTS, PROVIDER};
 use crate::{harness::tail, manifests};
 
 /// No service or provider has these names.
@@ -29,6 +29,8 @@ pub(super) struct Call {
     pub(super) service: &'static str,
     /// Whether it dials the Service's name and not an upstream.
     pub(super) by_name: bool,
+    /// Another port than the main one.
+    pub(super) port: Option<u16>,
     pub(super) method: &'static str,
     pub(super) path: &'static str,
     pub(super) jwt: Jwt,
@@ -68,7 +70,9 @@ impl Setup {
 
         groups.extend(defaults.into_iter().chain(intentions).chain(routes).flatten().map(|resource| vec![resource]));
 
-        Self { groups, calls: (0..CALLS).map(|_| generator.call()).collect() }
+        let mut setup = Self { groups, calls: (0..CALLS).map(|_| generator.call()).collect() };
+        generator.add_ports(&mut setup);
+        setup
     }
 
     pub(super) fn resources(&self) -> impl Iterator<Item = &Value> {
@@ -211,11 +215,33 @@ impl Generator {
         self.uses_http(35).then(|| self.resource(kind, service, spec))
     }
 
+    /// Gives ports to some sources, and adds calls at other ports than the main one.
+    fn add_ports(&self, setup: &mut Setup) {
+        // The Service's port 80 is none of the pod's.
+        let mut selectors = vec![json!(MAIN_PORT), json!(80), json!(MISSPELT[0])];
+        selectors.extend(MAIN_NAMES.map(Value::from));
+        selectors.extend(OTHER_PORTS.iter().flat_map(|(name, port, _)| [json!(name), json!(port)]));
+
+        let resources = setup.groups.iter_mut().flatten();
+        for source in resources.filter_map(|resource| resource.pointer_mut("/spec/sources")?.as_array_mut()).flatten() {
+            if self.percent(if source["action"] == "deny" { 3 } else { 35 }) {
+                source["ports"] = Value::from_iter((0..=self.rng.below(4)).map(|_| self.pick(&selectors)));
+            }
+        }
+
+        if self.mesh.has_profile {
+            for (_, port, _) in OTHER_PORTS {
+                setup.calls.push(Call { service: self.pick(&BACKENDS), port: Some(port), ..self.call() });
+            }
+        }
+    }
+
     fn call(&self) -> Call {
         Call {
             caller: self.pick(&CALLERS),
             service: self.pick(&[BACKENDS[0], BACKENDS[0], BACKENDS[0], BACKENDS[1], BACKENDS[1], IDLE]),
             by_name: self.mesh.has_profile || self.percent(15),
+            port: None,
             method: self.pick(&["GET", "GET", "PUT"]),
             path: self.pick(&["/items", "/admin/users"]),
             jwt: self.pick(&[Jwt::Absent, Jwt::Forged, Jwt::Valid, Jwt::Valid]),
