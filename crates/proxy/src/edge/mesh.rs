@@ -235,7 +235,7 @@ impl MeshGateway {
             let outbound = Arc::new(outbound);
             Box::pin(outbound.serve_http(outbound.clone(), application)).await;
         } else if let Some(instance) = Box::pin(outbound.connect_bytes(caller)).await {
-            outbound.relay(application, instance, None, std::future::pending()).await;
+            outbound.relay(application, instance, None, pin!(std::future::pending())).await;
         }
     }
 }

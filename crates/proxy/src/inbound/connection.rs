@@ -48,7 +48,7 @@ impl Inbound {
     ///
     /// Each step is boxed, so that a connection holds only the memory of the one that it is in.
     pub(crate) async fn proxy(
-        mut self,
+        &mut self,
         opening: Opening,
         caller: SocketAddr,
         shared: &Listener,
@@ -265,7 +265,7 @@ impl Inbound {
         // An HTTP application would trust a certificate header in these bytes, which no proxy has checked.
         let mut screened = Screened::new(stream, is_http_port);
         let (end, (received, sent)) =
-            connection.copy_counted((&mut screened, &mut application), &self.counters.traffic, None, cut).await;
+            connection.copy_counted((&mut screened, &mut application), &self.counters.traffic, None, pin!(cut)).await;
 
         if let Some(reason) = screened.denial() {
             is_denied = true;

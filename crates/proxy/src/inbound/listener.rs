@@ -192,7 +192,7 @@ impl Inbound {
 
             match accepted {
                 Ok((stream, caller)) => {
-                    let inbound = self.clone();
+                    let mut inbound = self.clone();
                     let shared = Arc::clone(&shared);
                     let task = async move { inbound.proxy(Opening::new(stream), caller, &shared, permit).await };
                     spawn_connection(&self.tasks, "inbound", caller, task);

@@ -66,16 +66,19 @@ pub async fn copy(
     traffic: &Traffic,
     cancelled: impl Future<Output = ()>,
 ) -> End {
-    copy_counted(dialler, dialled, &[traffic], None, cancelled).await.0
+    copy_counted(dialler, dialled, &[traffic], None, pin!(cancelled)).await.0
 }
 
 /// Like [`copy`], but counts in each of `traffic`, and also returns the bytes that this connection carried forth and back.
+///
+/// `cancelled` is a reference because each `async fn` that passed it on by value would hold a copy for as long as the
+/// connection is open.
 pub(crate) async fn copy_counted(
     dialler: &mut dyn Duplex,
     dialled: &mut dyn Duplex,
     traffic: &[&Traffic],
     turn: Option<&Turn>,
-    cancelled: impl Future<Output = ()>,
+    cancelled: Pin<&mut impl Future<Output = ()>>,
 ) -> (End, (u64, u64)) {
     let (mut forth, mut back) = (Direction::default(), Direction::default());
     let copying = poll_fn(|cx| {
@@ -88,7 +91,6 @@ pub(crate) async fn copy_counted(
         }
         if is_forth_closed && is_back_closed { Poll::Ready(io::Result::Ok(())) } else { Poll::Pending }
     });
-    let cancelled = pin!(cancelled);
     let end = tokio::select! {
         biased;
         () = when_woken(cancelled) => End::Cancelled,

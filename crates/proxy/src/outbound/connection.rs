@@ -1,7 +1,7 @@
 //! An application's connection to an upstream: decides between bytes and HTTP, and finds an instance.
 
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -163,11 +163,11 @@ impl OutboundConnection {
     /// Copies bytes for as long as the plan lets them reach the instance.
     async fn relay_until_rerouted(&self, caller: Caller, instance: (Stream, Connected)) {
         let target = Arc::clone(&instance.1.target);
-        let rerouted = async {
+        let rerouted = pin!(async {
             let is_main_port = self.port.is_none();
             self.upstream.until(|plan| (plan.needs_http && is_main_port) || plan.has_lost_peer(&target)).await;
             tracing::info!(%target, "closed TCP connection: a router or splitter now applies, or the peering was deleted");
-        };
+        });
 
         self.relay(caller, instance, None, rerouted).await;
     }
@@ -178,17 +178,17 @@ impl OutboundConnection {
         mut caller: Caller,
         (mut instance, connected): (Stream, Connected),
         turn: Option<&Turn>,
-        cut: impl Future<Output = ()>,
+        cut: Pin<&mut impl Future<Output = ()>>,
     ) {
         let Connected { load, permit: _permit, target, edge, port } = connected;
         count(&self.dialer.counters.carried);
 
-        let cut = async {
+        let cut = pin!(async {
             tokio::select! {
                 () = self.dialer.tasks.stopping() => {}
                 () = cut => {}
             }
-        };
+        });
         let (is_clean, (received, sent)) = self.dialer.relay(&mut caller.stream, &mut instance, edge, turn, cut).await;
         if is_clean {
             self.dialer.recycle(instance, received, load.endpoint(), port);

@@ -10,6 +10,7 @@ use std::fmt::Display;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -219,7 +220,7 @@ impl Dialer {
                 Ok(SpiffeId::Service { service, .. }) => self.edge(service.as_str(), service.as_str(), true),
                 _ => self.edge("", "", false),
             };
-            self.relay(&mut application.into(), &mut remote, edge, None, self.tasks.stopping()).await;
+            self.relay(&mut application.into(), &mut remote, edge, None, pin!(self.tasks.stopping())).await;
         })
     }
 
@@ -245,7 +246,7 @@ impl Dialer {
         remote: &mut Stream,
         edge: Arc<EdgeMetrics>,
         turn: Option<&Turn>,
-        cut: impl Future<Output = ()>,
+        cut: Pin<&mut impl Future<Output = ()>>,
     ) -> (bool, (u64, u64)) {
         let mut connection = Arc::clone(&edge).open_tcp(remote.socket().peer_addr().ok());
         let (end, bytes) = connection.copy_counted((application, remote), &self.counters.traffic, turn, cut).await;

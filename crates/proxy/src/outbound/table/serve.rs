@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 
 use lictor_proxy_config::Protocol;
@@ -77,7 +78,7 @@ impl RouteTable {
                     let counters = &self.dialer().counters;
                     count(if load.endpoint().is_in_mesh() { &counters.carried } else { &counters.plaintext });
                     let (is_clean, (received, sent)) =
-                        self.dialer().relay(&mut stream, &mut remote, edge, None, pending()).await;
+                        self.dialer().relay(&mut stream, &mut remote, edge, None, pin!(pending())).await;
                     if is_clean {
                         self.dialer().recycle(remote, received, load.endpoint(), port);
                     }

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -108,7 +109,7 @@ impl OpenConnection {
         total: &Traffic,
         cancelled: impl Future<Output = ()>,
     ) -> End {
-        self.copy_counted((dialler, dialled), total, None, cancelled).await.0
+        self.copy_counted((dialler, dialled), total, None, pin!(cancelled)).await.0
     }
 
     /// Counts that the proxy ends the connection after it was carried. It then counts under both outcomes.
@@ -134,7 +135,7 @@ impl OpenConnection {
         (dialler, dialled): (&mut dyn Duplex, &mut dyn Duplex),
         total: &Traffic,
         turn: Option<&Turn>,
-        cancelled: impl Future<Output = ()>,
+        cancelled: Pin<&mut impl Future<Output = ()>>,
     ) -> (End, (u64, u64)) {
         let traffic = [total, &self.metrics.series.traffic, &self.metrics.unreported_bytes];
         let (end, bytes) = copy::copy_counted(dialler, dialled, &traffic, turn, cancelled).await;
