@@ -38,7 +38,6 @@ pub(crate) fn register_a_service(fixture: &Fixture) -> Outcome {
 /// Runs the guide's steps and its check. Returns the token that it creates.
 fn follow_the_guide(harness: &Harness) -> Outcome<String> {
     let mut guide = Guide::open(harness, PAGE)?;
-    guide.replace("-n consul", &format!("-n {SYSTEM}"));
 
     guide.run("1. Start the agents")?;
     guide.run("2. Create a token for the program")?;
