@@ -8,7 +8,7 @@ metadata:
     argocd.argoproj.io/sync-options: Delete=false,Prune=false
     helm.sh/resource-policy: keep
     kustomize.toolkit.fluxcd.io/prune: disabled
-    lictor.dev/crd-revision: "1"
+    lictor.dev/crd-revision: "2"
   name: serviceintentions.consul.hashicorp.com
 spec:
   group: consul.hashicorp.com
@@ -214,6 +214,14 @@ spec:
                         required:
                         - action
                         type: object
+                      type: array
+                    ports:
+                      description: >-
+                        Confines the allow or the permissions to these ports, and denies all others.
+                        Each is the number of a pod's port, or the name of a container's or a Service's
+                        port.
+                      items:
+                        x-kubernetes-int-or-string: true
                       type: array
                     samenessGroup:
                       description: Sameness group of the caller. Not implemented, so the source is left out.
