@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use lictor_regex::{Budget, Regex};
 
+use crate::VALUE_BYTES_MAX;
 use crate::coerce;
 use crate::error::{FilterError, Problem};
-use crate::parse::{Expression, Match, Operator, parse};
-use crate::{REGEX_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::parse::{Expression, Match, Operator, parse, parse_stored};
 
 /// A predicate over one value.
 type Test<T> = Box<dyn Fn(&T) -> bool + Send + Sync>;
@@ -34,13 +34,21 @@ impl<T: 'static> Filter<T> {
         Ok(Self(bind(&expression, fields)?))
     }
 
+    /// Like [`Self::compile`] for an expression that is stored, and so has at most [`crate::MATCHES_MAX`] matches.
+    #[doc(hidden)]
+    pub fn compile_stored(text: &str, fields: fn(&mut Fields<'_, T>)) -> Result<Self, FilterError> {
+        let expression = parse_stored(text)?;
+        charge_patterns(&expression, &mut Budget::default())?;
+        Ok(Self(bind(&expression, fields)?))
+    }
+
     /// Like [`Self::compile`] without the cost limit, for an expression in a committed command: every release must
     /// apply that the same way. The leader calls [`charge`] before it proposes one.
     ///
     /// # Errors
-    /// As [`Self::compile`].
+    /// As [`Self::compile`], or it has more than [`crate::MATCHES_MAX`] matches.
     pub fn compile_committed(text: &str, fields: fn(&mut Fields<'_, T>)) -> Result<Self, FilterError> {
-        Ok(Self(bind(&parse(text)?, fields)?))
+        Ok(Self(bind(&parse_stored(text)?, fields)?))
     }
 
     /// Whether `row` matches.
@@ -70,17 +78,8 @@ pub fn charge(text: &str, budget: &mut Budget) -> Result<(), FilterError> {
 
 /// The segments of each selector in `text`. Invalid syntax has none.
 pub fn selectors(text: &str) -> Vec<Vec<String>> {
-    let mut pending = Vec::from_iter(parse(text));
-    let mut selectors = Vec::new();
-    while let Some(expression) = pending.pop() {
-        match expression {
-            Expression::Any(parts) | Expression::All(parts) => pending.extend(parts),
-            Expression::Not(inner) => pending.push(*inner),
-            Expression::Match(matcher) => selectors.push(matcher.selector),
-        }
-    }
-
-    selectors
+    let Ok(mut expression) = parse(text) else { return Vec::new() };
+    expression.matches_mut().into_iter().map(|matcher| std::mem::take(&mut matcher.selector)).collect()
 }
 
 fn charge_patterns(expression: &Expression, budget: &mut Budget) -> Result<(), Problem> {
@@ -339,15 +338,16 @@ fn text(matcher: &Match) -> Result<Test<str>, Problem> {
         Operator::Equal => Ok(Box::new(move |text| (text == value) == holds)),
         Operator::In => Ok(Box::new(move |text| text.contains(&value) == holds)),
         Operator::Matches => {
-            let pattern = regex(&matcher.value)?;
+            let pattern = regex(matcher)?;
             Ok(Box::new(move |text| pattern.is_match(text) == holds))
         }
         Operator::IsEmpty => Err(no_operator(matcher)),
     }
 }
 
-fn regex(pattern: &str) -> Result<Regex, Problem> {
-    lictor_regex::compile_charged(pattern, REGEX_BYTES_MAX)
+fn regex(matcher: &Match) -> Result<Regex, Problem> {
+    let pattern = matcher.value.as_str();
+    lictor_regex::compile_charged(pattern, matcher.regex_bytes_max)
         .map_err(|error| Problem::Regex { pattern: pattern.to_owned(), why: error.to_string() })
 }
 

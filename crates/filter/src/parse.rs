@@ -10,7 +10,7 @@
 
 use crate::error::Problem;
 use crate::quote::unquote;
-use crate::{DEPTH_MAX, EXPRESSION_BYTES_MAX, MATCHES_MAX};
+use crate::{DEPTH_MAX, EXPRESSION_BYTES_MAX, MATCHES_MAX, REGEX_BYTES_MAX};
 
 /// The syntax tree. Its depth is bounded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +21,23 @@ pub(crate) enum Expression {
     Match(Match),
 }
 
+impl Expression {
+    /// Its matches, in no particular order.
+    pub(crate) fn matches_mut(&mut self) -> Vec<&mut Match> {
+        let mut pending = vec![self];
+        let mut matches = Vec::new();
+        while let Some(expression) = pending.pop() {
+            match expression {
+                Self::Any(parts) | Self::All(parts) => pending.extend(parts),
+                Self::Not(inner) => pending.push(inner),
+                Self::Match(matcher) => matches.push(matcher),
+            }
+        }
+
+        matches
+    }
+}
+
 /// `selector operator value`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Match {
@@ -28,6 +45,8 @@ pub(crate) struct Match {
     pub(crate) operator: Operator,
     pub(crate) negated: bool,
     pub(crate) value: String,
+    /// The size limit of `value` as a compiled regular expression.
+    pub(crate) regex_bytes_max: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,24 +78,43 @@ pub(crate) fn parse(text: &str) -> Result<Expression, Problem> {
     if text.len() > EXPRESSION_BYTES_MAX {
         return Err(Problem::TooLong(text.len()));
     }
-    let mut parser = Parser { text, at: 0, depth: 0, matches: 0 };
+    let mut parser = Parser { text, at: 0, depth: 0 };
     parser.skip_space();
-    let expression = parser.or()?;
+    let mut expression = parser.or()?;
     parser.skip_space();
     if parser.at < text.len() {
         return Err(parser.expected("\"and\", \"or\" or the end"));
     }
-    if parser.matches > MATCHES_MAX {
-        return Err(Problem::TooManyMatches(parser.matches));
-    }
+
+    share_regex_memory(&mut expression);
     Ok(expression)
+}
+
+/// Parses an expression that is stored. Servers up to 0.5.0 reject one with more than [`MATCHES_MAX`] matches.
+pub(crate) fn parse_stored(text: &str) -> Result<Expression, Problem> {
+    let mut expression = parse(text)?;
+    let matches = expression.matches_mut().len();
+    if matches > MATCHES_MAX {
+        return Err(Problem::TooManyMatches(matches));
+    }
+
+    Ok(expression)
+}
+
+fn share_regex_memory(expression: &mut Expression) {
+    let mut regexes = expression.matches_mut();
+    regexes.retain(|matcher| matcher.operator == Operator::Matches);
+
+    let share = REGEX_BYTES_MAX * MATCHES_MAX / regexes.len().max(MATCHES_MAX);
+    for matcher in regexes {
+        matcher.regex_bytes_max = share;
+    }
 }
 
 struct Parser<'a> {
     text: &'a str,
     at: usize,
     depth: usize,
-    matches: usize,
 }
 
 fn is_space(byte: u8) -> bool {
@@ -198,13 +236,13 @@ impl<'a> Parser<'a> {
         if let Some(selector) = self.selector()? {
             if let Some((operator, negated)) = self.operator_before_value() {
                 let value = self.value()?;
-                return Ok(self.finish(selector, operator, negated, value));
+                return Ok(leaf(selector, operator, negated, value));
             }
             if self.take_words(&["is", "not", "empty"], false) {
-                return Ok(self.finish(selector, Operator::IsEmpty, true, String::new()));
+                return Ok(leaf(selector, Operator::IsEmpty, true, String::new()));
             }
             if self.take_words(&["is", "empty"], false) {
-                return Ok(self.finish(selector, Operator::IsEmpty, false, String::new()));
+                return Ok(leaf(selector, Operator::IsEmpty, false, String::new()));
             }
             self.at = start;
         }
@@ -220,14 +258,9 @@ impl<'a> Parser<'a> {
             );
         };
         match self.selector()? {
-            Some(selector) => Ok(self.finish(selector, Operator::In, negated, value)),
+            Some(selector) => Ok(leaf(selector, Operator::In, negated, value)),
             None => Err(self.expected("a selector")),
         }
-    }
-
-    fn finish(&mut self, selector: Vec<String>, operator: Operator, negated: bool, value: String) -> Expression {
-        self.matches += 1;
-        Expression::Match(Match { selector, operator, negated, value })
     }
 
     fn operator_before_value(&mut self) -> Option<(Operator, bool)> {
@@ -349,6 +382,10 @@ impl<'a> Parser<'a> {
             None => Err(self.syntax_at(start, "invalid syntax: no such escape, or no UTF-8 text".into())),
         }
     }
+}
+
+fn leaf(selector: Vec<String>, operator: Operator, negated: bool, value: String) -> Expression {
+    Expression::Match(Match { selector, operator, negated, value, regex_bytes_max: REGEX_BYTES_MAX })
 }
 
 fn one_or(mut parts: Vec<Expression>, many: fn(Vec<Expression>) -> Expression) -> Expression {

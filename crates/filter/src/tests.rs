@@ -181,11 +181,37 @@ fn errors_match_consul_wording() {
 }
 
 #[test]
+fn only_a_stored_filter_has_a_limit_on_its_matches() {
+    let ors = |matcher: &str, count: usize| vec![matcher; count].join(" or ");
+
+    for text in [ors("Port == 1", MATCHES_MAX + 1), ors("Port == 1", 2_000), ors("Name matches `^web-[0-9]+$`", 200)] {
+        assert_eq!(Filter::compile(&text, row).err(), None);
+        assert!(crate::may_be_slow(&text));
+
+        for compile in [Filter::compile_stored, Filter::compile_committed] {
+            let error = compile(&text, row).err().expect("an error").to_string();
+            assert!(error.contains("exceeds the limit (32)"), "{error}");
+        }
+    }
+
+    let longest = ors("Port == 1", MATCHES_MAX);
+    assert_eq!(Filter::compile_committed(&longest, row).err(), None);
+    assert!(!crate::may_be_slow(&longest));
+}
+
+#[test]
+fn many_regular_expressions_share_their_memory() {
+    let large = r"Name matches `\w{4}`";
+    assert_eq!(Filter::compile(large, row).err(), None);
+
+    let crowded = format!("{large}{}", " or Name matches `a`".repeat(500));
+    let error = Filter::compile(&crowded, row).err().expect("an error").to_string();
+    assert!(error.contains("exceeds size limit"), "{error}");
+}
+
+#[test]
 fn limits_are_enforced() {
     let error = |text: &str| Filter::compile(text, row).err().map(|error| error.to_string()).unwrap_or_default();
-    let ors = |count: usize| vec!["Port == 1"; count].join(" or ");
-    assert_eq!(error(&ors(MATCHES_MAX)), "");
-    assert!(error(&ors(MATCHES_MAX + 1)).contains("Number of match expressions (33) exceeds the limit (32)"));
     let equals = |length: usize| format!("Name == \"{}\"", "x".repeat(length));
     assert_eq!(error(&equals(VALUE_BYTES_MAX)), "");
     assert!(error(&equals(VALUE_BYTES_MAX + 1)).contains("Value in expression with length 513 for selector \"Name\""));
