@@ -26,9 +26,29 @@ const REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The most redirects that [`get`] follows.
 const REDIRECTS_MAX: usize = 10;
 const INVALID_REQUEST: &str = "the URL or a header has an invalid character";
+/// What an error advises if the caller has not named the source of its CAs.
+const ANY_CA_SETTING: &str = "the CA setting for this address";
 
-/// A TLS configuration, and the server name unless it is the host.
-type Tls<'a> = (Arc<ClientConfig>, &'a str);
+/// How to verify a server.
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct Tls<'a> {
+    config: Arc<ClientConfig>,
+    /// Empty for the URL's host.
+    server_name: &'a str,
+    /// The setting that an error advises for an unknown CA.
+    ca_setting: &'a str,
+}
+
+impl<'a> Tls<'a> {
+    pub fn new(config: Arc<ClientConfig>, server_name: &'a str, ca_setting: &'a str) -> Self {
+        Self { config, server_name, ca_setting }
+    }
+
+    pub fn trusting(roots: RootCertStore, ca_setting: &'a str) -> Result<Self, String> {
+        Ok(Self::new(one_shot::tls_config(roots)?, "", ca_setting))
+    }
+}
 
 /// How to reach the host of a URL.
 #[derive(Default)]
@@ -99,7 +119,18 @@ pub(crate) fn roots_in(path: &Path) -> Result<RootCertStore, String> {
 /// # Errors
 /// No response was received. The message names the step that failed.
 pub async fn ask(resolver: &Resolver, roots: RootCertStore, request: HttpsRequest<'_>) -> Result<(u16, Bytes), String> {
-    let response = send(resolver, roots, request, Route::default()).await?;
+    ask_for(resolver, roots, ANY_CA_SETTING, request).await
+}
+
+/// Like [`ask`], with `roots` from the setting `ca_setting`.
+#[doc(hidden)]
+pub async fn ask_for(
+    resolver: &Resolver,
+    roots: RootCertStore,
+    ca_setting: &str,
+    request: HttpsRequest<'_>,
+) -> Result<(u16, Bytes), String> {
+    let response = send(resolver, roots, ca_setting, request, Route::default()).await?;
     Ok((response.status().as_u16(), response.into_body()))
 }
 
@@ -113,12 +144,24 @@ pub async fn get(
     roots: &(dyn Fn() -> Result<RootCertStore, String> + Sync),
     url: &str,
 ) -> Result<Bytes, String> {
+    get_for(resolver, roots, ANY_CA_SETTING, url).await
+}
+
+/// Like [`get`], with `roots` from the setting `ca_setting`.
+#[doc(hidden)]
+pub async fn get_for(
+    resolver: &Resolver,
+    roots: &(dyn Fn() -> Result<RootCertStore, String> + Sync),
+    ca_setting: &str,
+    url: &str,
+) -> Result<Bytes, String> {
     let mut url = url.to_owned();
     for redirects in 0..=REDIRECTS_MAX {
         let roots = if url.starts_with("http://") { RootCertStore::empty() } else { roots()? };
         let request = HttpsRequest { url: url.clone(), method: Method::GET, bearer: "", body: String::new() };
         let uri = url.parse().map_err(|error| format!("{url}: invalid URL: {error}"))?;
-        let response = send(resolver, roots, request, Route::from_environment(&uri, redirects > 0)?).await?;
+        let route = Route::from_environment(&uri, redirects > 0)?;
+        let response = send(resolver, roots, ca_setting, request, route).await?;
         let location = response.headers().get(http::header::LOCATION).and_then(|it| it.to_str().ok());
         match (response.status().as_u16(), location) {
             (200, _) => return Ok(response.into_body()),
@@ -158,7 +201,7 @@ fn is_link_local(address: &SocketAddr) -> bool {
 /// Opens a TLS connection to the host of an `https://` URL.
 pub(crate) async fn connect_tls(resolver: &Resolver, roots: RootCertStore, url: &str) -> Result<Stream, String> {
     let uri = url.parse().map_err(|error| format!("{url}: invalid URL: {error}"))?;
-    connect(resolver, Some((one_shot::tls_config(roots)?, "")), &uri, &Route::default())
+    connect(resolver, Some(Tls::trusting(roots, ANY_CA_SETTING)?), &uri, &Route::default())
         .await
         .map_err(|error| format!("{url}: {error}"))
 }
@@ -187,10 +230,11 @@ async fn connect(resolver: &Resolver, tls: Option<Tls<'_>>, uri: &Uri, route: &R
         None => Box::new(one_shot::connect(&addresses, None).await.map_err(|error| format!("connecting: {error}"))?),
     };
 
-    let Some((config, name)) = tls else { return Ok(stream) };
-    one_shot::tls_over(stream, config, if name.is_empty() { host } else { name }).await.map_err(|error| match error {
+    let Some(Tls { config, server_name, ca_setting }) = tls else { return Ok(stream) };
+    let name = if server_name.is_empty() { host } else { server_name };
+    one_shot::tls_over(stream, config, name).await.map_err(|error| match error {
         TlsError::Name(error) => format!("TLS: {error}"),
-        TlsError::Handshake(error) => format!("TLS: {}", trust::explain(&error)),
+        TlsError::Handshake(error) => format!("TLS: {}", trust::explain_for(&error, ca_setting)),
     })
 }
 
@@ -199,7 +243,7 @@ fn connect_through<'a>(resolver: &'a Resolver, proxy: &'a Proxy, uri: &'a Uri) -
     Box::pin(async move {
         let mut tls = None;
         if proxy.address.scheme_str() == Some("https") {
-            tls = Some((one_shot::tls_config(machine_roots()?)?, ""));
+            tls = Some(Tls::trusting(machine_roots()?, "SSL_CERT_FILE")?);
         }
 
         let stream = connect(resolver, tls, &proxy.address, &Route::default()).await?;
@@ -219,13 +263,14 @@ fn forwards_request(proxy: &Proxy, uri: &Uri) -> bool {
 async fn send(
     resolver: &Resolver,
     roots: RootCertStore,
+    ca_setting: &str,
     HttpsRequest { url, method, bearer, body }: HttpsRequest<'_>,
     route: Route,
 ) -> Result<Response<Bytes>, String> {
     let uri: Uri = url.parse().map_err(|error| format!("{url}: invalid URL: {error}"))?;
     let tls = match uri.scheme_str() {
         Some("http") if bearer.is_empty() && body.is_empty() => None,
-        Some("https") => Some((one_shot::tls_config(roots).map_err(|error| format!("{url}: TLS: {error}"))?, "")),
+        Some("https") => Some(Tls::trusting(roots, ca_setting).map_err(|error| format!("{url}: TLS: {error}"))?),
         _ => return Err(format!("{url}: invalid URL: must begin with https:// and a host")),
     };
     let mut request = Request::builder().method(method).uri(uri).header("content-type", "application/json");

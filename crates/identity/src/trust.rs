@@ -144,6 +144,12 @@ impl ServerCertVerifier for RootOrChain {
 
 /// Formats an error of a TLS client with its causes. A TLS error among them is described in plain words.
 pub fn explain(error: &(dyn Error + 'static)) -> String {
+    explain_for(error, "a CA file (-ca-file on the command line) or SSL_CERT_FILE")
+}
+
+/// Like [`explain`], for a client whose CAs come from `ca_setting`.
+#[doc(hidden)]
+pub fn explain_for(error: &(dyn Error + 'static), ca_setting: &str) -> String {
     let tls = error_chain::causes(error).find_map(|mut cause| {
         // An `io::Error` does not report the error that it wraps as its source.
         while let Some(inner) = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
@@ -151,16 +157,30 @@ pub fn explain(error: &(dyn Error + 'static)) -> String {
         }
         cause.downcast_ref::<TlsError>()
     });
+    if let Some(problem) = tls.and_then(missing_trust) {
+        return format!("the server's certificate {problem} with {ca_setting}");
+    }
+
     tls.and_then(explanation).map_or_else(|| error_chain::format(error), str::to_owned)
+}
+
+/// Describes an error that another trusted CA would fix.
+fn missing_trust(error: &TlsError) -> Option<&'static str> {
+    match error {
+        TlsError::InvalidCertificate(CertificateError::UnknownIssuer) => {
+            Some("is signed by an unknown authority; trust its CA")
+        }
+        // rustls exposes this error of its verifier only by name.
+        TlsError::InvalidCertificate(CertificateError::Other(other)) if other.to_string() == "CaUsedAsEndEntity" => {
+            Some("is self-signed or a CA, and is not trusted; trust it")
+        }
+        _ => None,
+    }
 }
 
 fn explanation(error: &TlsError) -> Option<&'static str> {
     use AlertDescription as Alert;
     Some(match error {
-        TlsError::InvalidCertificate(CertificateError::UnknownIssuer) => {
-            "the server's certificate is signed by an unknown authority; trust its CA with a CA file (-ca-file on the \
-             command line) or SSL_CERT_FILE"
-        }
         TlsError::InvalidCertificate(CertificateError::Expired) => "the server's certificate has expired",
         TlsError::InvalidCertificate(CertificateError::NotValidYet) => "the server's certificate is not valid yet",
         TlsError::InvalidCertificate(
@@ -170,17 +190,12 @@ fn explanation(error: &TlsError) -> Option<&'static str> {
         ) => {
             "the server's certificate has a signature that is invalid, uses SHA-1, or is from an RSA key under 2048 bits"
         }
-        // rustls exposes these errors of its verifier only by name.
-        TlsError::InvalidCertificate(CertificateError::Other(other)) => match other.to_string().as_str() {
-            "CaUsedAsEndEntity" => {
-                "the server's certificate is self-signed or a CA, and is not trusted; trust it with a CA file or \
-                 SSL_CERT_FILE"
-            }
-            "UnsupportedCertVersion" => {
-                "the server's certificate is X.509 version 1 and names no host; issue one with a subjectAltName"
-            }
-            _ => return None,
-        },
+        // rustls exposes this error of its verifier only by name.
+        TlsError::InvalidCertificate(CertificateError::Other(other))
+            if other.to_string() == "UnsupportedCertVersion" =>
+        {
+            "the server's certificate is X.509 version 1 and names no host; issue one with a subjectAltName"
+        }
         TlsError::AlertReceived(Alert::HandshakeFailure | Alert::InsufficientSecurity) => {
             "the server ended the handshake: it requires a client certificate, or offers only old cipher suites (CBC, \
              or RSA key exchange); enable ECDHE with AES-GCM or ChaCha20 on it"

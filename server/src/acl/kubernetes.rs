@@ -82,8 +82,8 @@ async fn call_api<T: serde::de::DeserializeOwned>(
     let roots = http_client::roots_of(config.text("CACert")).map_err(failed)?;
     let url = url_of(config.text("Host"), path);
     let bearer = config.text("ServiceAccountJWT").trim();
-    let (status, reply) =
-        http_client::ask(resolver, roots, HttpsRequest { url, method, bearer, body }).await.map_err(failed)?;
+    let request = HttpsRequest { url, method, bearer, body };
+    let (status, reply) = http_client::ask_for(resolver, roots, "CACert", request).await.map_err(failed)?;
     if !(200..300).contains(&status) {
         let reply = String::from_utf8_lossy(&reply[..reply.len().min(300)]).into_owned();
         return Err(failed(format!("{path} returned status {status}: {reply}")));

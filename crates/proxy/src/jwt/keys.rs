@@ -195,7 +195,8 @@ impl Source {
             Trust::File(path) => Some(String::from_utf8_lossy(&read(path.clone()).await?).into_owned()),
         };
         let roots = || pem.as_deref().map_or_else(http_client::machine_roots, http_client::roots_of);
-        parse(&http_client::get(&resolver.unwrap_or_else(Resolver::from_system), &roots, url).await?)
+        let resolver = resolver.unwrap_or_else(Resolver::from_system);
+        parse(&http_client::get_for(&resolver, &roots, "TrustedCA of the provider's JWKSCluster", url).await?)
     }
 }
 

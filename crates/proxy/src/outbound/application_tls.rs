@@ -97,7 +97,8 @@ impl ApplicationTls {
         let connected =
             TlsConnector::from(Arc::new(config)).connect_with(self.name.clone(), stream, limit_buffer).await;
         connected.map_err(|error| {
-            io::Error::new(error.kind(), format!("TLS to {}: {}", self.settings.hostname, trust::explain(&error)))
+            let cause = trust::explain_for(&error, "caCertificateRefs of the BackendTLSPolicy");
+            io::Error::new(error.kind(), format!("TLS to {}: {cause}", self.settings.hostname))
         })
     }
 }

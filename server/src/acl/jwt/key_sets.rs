@@ -52,6 +52,11 @@ impl Source {
     pub(in crate::acl) fn roots(&self) -> Result<rustls::RootCertStore, String> {
         if self.ca.is_empty() { http_client::machine_roots() } else { http_client::roots_of(&self.ca) }
     }
+
+    /// The key of the method's `Config` that holds the CA.
+    pub(in crate::acl) fn ca_setting(&self) -> &'static str {
+        if self.is_discovery { "OIDCDiscoveryCACert" } else { "JWKSCACert" }
+    }
 }
 
 type Fetched = Result<Arc<Published>, String>;
@@ -128,7 +133,7 @@ async fn fetch(resolver: &Resolver, source: &Source) -> Result<Published, String
     let (mut url, mut issuer) = (source.url.clone(), None);
     if source.is_discovery {
         let document = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
-        let body = http_client::get(resolver, &roots, &document).await?;
+        let body = http_client::get_for(resolver, &roots, source.ca_setting(), &document).await?;
         // The method `jwt` needs none of them.
         endpoints = serde_json::from_slice(&body).unwrap_or_default();
         let body: Discovery = serde_json::from_slice(&body).map_err(|error| format!("{document}: {error}"))?;
@@ -140,6 +145,6 @@ async fn fetch(resolver: &Resolver, source: &Source) -> Result<Published, String
         issuer = Some(body.issuer.filter(|it| !it.is_empty()).unwrap_or(url));
         url = body.jwks_uri;
     }
-    let body = http_client::get(resolver, &roots, &url).await?;
+    let body = http_client::get_for(resolver, &roots, source.ca_setting(), &url).await?;
     Ok(Published { issuer, endpoints, keys: KeySet::parse(&body).map_err(|error| format!("{url}: {error}"))? })
 }

@@ -234,8 +234,9 @@ impl<'a> Provider<'a> {
         let uri = request.uri_ref().cloned().unwrap_or_default();
         let mut tls = None;
         if uri.scheme_str() == Some("https") {
-            let roots = self.jwt.source().roots().map_err(failed)?;
-            tls = Some((lictor_client::one_shot::tls_config(roots).map_err(failed)?, ""));
+            let source = self.jwt.source();
+            let roots = source.roots().map_err(failed)?;
+            tls = Some(http_client::Tls::trusting(roots, source.ca_setting()).map_err(failed)?);
         }
 
         // The provider has named the address, as in a redirect.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use lictor_client::one_shot::{self, ConnectError, TlsError};
 use lictor_config::registration::target::forbidden;
-use lictor_identity::trust::explain;
+use lictor_identity::trust::explain_for;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Resolver, Stream};
 use tokio::net::TcpStream;
@@ -12,6 +12,9 @@ use tokio::net::TcpStream;
 use crate::local::check_tls::Trust;
 
 /// Opens a TCP connection to one of the addresses.
+/// Where a check's trusted CAs come from.
+const CA_SETTING: &str = "SSL_CERT_FILE, or the agent's CA file and enable_agent_tls_for_checks";
+
 type Dial = fn(&[SocketAddr]) -> Boxed<'_, Result<TcpStream, ConnectError>>;
 
 /// The resolver and TLS configuration of checks.
@@ -75,7 +78,7 @@ async fn handshake(stream: TcpStream, tls: &Tls, host: &str, http2: bool, trust:
     let name = if tls.server_name.is_empty() { host } else { &tls.server_name };
     one_shot::tls(stream, trust.config(tls.skip_verify, http2)?, name).await.map_err(|error| match error {
         TlsError::Name(error) => format!("TLS name {name:?}: {error}"),
-        TlsError::Handshake(error) => format!("TLS handshake: {}", explain(&error)),
+        TlsError::Handshake(error) => format!("TLS handshake: {}", explain_for(&error, CA_SETTING)),
     })
 }
 

@@ -92,7 +92,7 @@ impl Origination {
         let limit_buffer = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(TLS_BUFFER));
         match TlsConnector::from(config).connect_with(name, socket, limit_buffer).await {
             Ok(stream) => Ok(TlsStream::Client(stream).into()),
-            Err(error) => Err(io::Error::new(error.kind(), trust::explain(&error))),
+            Err(error) => Err(io::Error::new(error.kind(), trust::explain_for(&error, "CAFile of the linked service"))),
         }
     }
 }

@@ -162,7 +162,7 @@ impl<'a> Api<'a> {
         let mut tls = None;
         if url.starts_with("https://") {
             let config = self.tls.clone().map_or_else(|| tls_config(self.config), Ok)?;
-            tls = Some((config, &*self.config.server_name));
+            tls = Some(http_client::Tls::new(config, &self.config.server_name, "CAFile or CAPath"));
         }
 
         let is_redirected = !url.starts_with(&format!("{}/", self.config.address.trim_end_matches('/')));
