@@ -172,6 +172,32 @@ async fn selector_does_not_match_what_is_absent_or_unmapped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rule_that_interpolates_an_absent_claim_is_skipped() {
+    let mesh = Mesh::start("127.0.0.1", &[]).await;
+    mesh.configure(&json!({"ClaimMappings": {"center": "center"}}), "").await.expect("a method");
+    let rule = json!({"AuthMethod": "sso", "BindType": "service", "BindName": "center-${value.center}-read"});
+    mesh.root.ok("PUT /v1/acl/binding-rule", rule).await;
+
+    let without = mesh.log_in(Habits::default()).await.expect("the first rule applies");
+    assert_eq!(without["Policies"][0]["Name"], "global-management");
+    assert!(without["ServiceIdentities"][0].is_null(), "{without}");
+
+    let with = mesh.log_in(claims(json!({"center": "7"}))).await.expect("both rules apply");
+    assert_eq!(with["ServiceIdentities"][0]["ServiceName"], "center-7-read");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unknown_ca_of_a_provider_names_the_key_that_trusts_it() {
+    let mesh = Mesh::start("127.0.0.1", &[]).await;
+
+    let login = async {
+        mesh.configure(&json!({"OIDCDiscoveryCACert": ""}), "").await?;
+        mesh.log_in(Habits::default()).await
+    };
+    assert_fails(login.await, "with OIDCDiscoveryCACert");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_applies_in_any_case_or_is_rejected() {
     let mesh = Mesh::start("127.0.0.1", &[]).await;
 

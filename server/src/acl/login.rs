@@ -76,6 +76,15 @@ impl Outsider {
         Ok(!lictor_filter::may_be_slow(text) || filter.matches(&filled))
     }
 
+    /// Whether `rule` interpolates a mapped claim that the provider has left out.
+    fn lacks_claim_of(&self, rule: &BindingRule) -> bool {
+        let is_absent = |name: &str| {
+            name.strip_prefix("value.").is_some_and(|key| self.absent_values.iter().any(|absent| absent == key))
+        };
+        let mut texts = std::iter::once(&rule.bind_name).chain(rule.bind_vars.values());
+        texts.any(|text| rendered(text, |name| (!is_absent(name)).then_some("")).is_err())
+    }
+
     fn author(&self, method: &AuthMethod) -> Author {
         Author::of_login(&method.name, &self.name, self.subject.as_deref(), origin::current())
     }
@@ -86,7 +95,7 @@ fn selector(kind: &str, text: &str) -> Result<Option<Filter<Outsider>>, ApiError
         return Ok(None);
     }
     let fields = if kind == kubernetes::KIND { of_kubernetes } else { of_jwt };
-    let compiled = Filter::compile(text, fields);
+    let compiled = Filter::compile_stored(text, fields);
     compiled
         .map(Some)
         .map_err(|error| ApiError::failed(format!("invalid Binding Rule: Selector is invalid: {}", error.problem())))
@@ -297,6 +306,10 @@ impl Acls {
                 continue;
             }
             if !outsider.is_selected(method, &rule.selector)? {
+                continue;
+            }
+            // An empty value would bind a name that the rule's author did not intend.
+            if outsider.lacks_claim_of(rule) {
                 continue;
             }
 
