@@ -44,7 +44,7 @@ use lictor_state::published::Published;
 use lictor_state::{ExtendedChange, Store};
 use lictor_types::config_entry::ConfigEntry;
 use lictor_types::error::ErrorKind;
-use lictor_types::{Access, ApiError, Command, ConfigKind, Requirement, Resource, Timestamp};
+use lictor_types::{Access, ApiError, Command, ConfigKind, NodeName, Requirement, Resource, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -101,15 +101,19 @@ pub(crate) fn require_gateway(rules: &Rules) -> Result<(), ApiError> {
     }
 }
 
-/// Rejects a false mesh gateway, which would receive peers' calls and streams, and an export that reaches no peer.
+/// Rejects a false mesh gateway, which would receive peers' calls and streams, a write that disables a real one, and an
+/// export that reaches no peer.
 pub(crate) fn admit_write(store: &Store, rules: &Rules, command: &Command) -> Result<(), ApiError> {
+    // An agent syncs its node with tokens that lack the gateway's rule. Denying that would leave a dead gateway passing.
+    let is_agents_sync = lictor_rpc::origin::current().address.is_none();
+    let writes_node = |node: &NodeName| rules.allows(&Requirement::write(Resource::Node, node.as_str()));
+
     match command {
         // An agent removes any service of its node, also one whose token it no longer has.
-        Command::Deregister(old) if rules.require(&Requirement::write(Resource::Node, old.node.as_str())).is_ok() => {
-            Ok(())
-        }
+        Command::Deregister(old) if is_agents_sync && writes_node(&old.node) => Ok(()),
         Command::ConfigEntrySet(set) if set.entry.kind == ConfigKind::ExportedServices => check_consumers(&set.entry),
         _ if store.changes_mesh_gateway(command) => require_gateway(rules),
+        _ if !is_agents_sync && store.disturbs_mesh_gateway(command) => require_gateway(rules),
         _ => Ok(()),
     }
 }

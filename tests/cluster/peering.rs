@@ -262,12 +262,30 @@ async fn only_a_gateways_token_writes_a_gateway_and_no_other_instance_hides_one(
         assert_eq!(other.send(request, body.clone()).await.status, 403, "{request} {body}");
     }
 
+    let wide = with_rules("wide", format!(r#"{services} node_prefix "" {{ policy = "write" }}"#)).await;
+    let failing =
+        |service: &str| json!({"CheckID": "down", "Name": "down", "ServiceID": service, "Status": "critical"});
+    for (request, body) in [
+        ("PUT /v1/catalog/register", json!({"Node": "b", "SkipNodeUpdate": true, "Check": failing("gate")})),
+        ("PUT /v1/catalog/register", json!({"Node": "b", "SkipNodeUpdate": true, "Checks": [failing("")]})),
+        ("PUT /v1/catalog/register", json!({"Node": "b", "Address": "127.0.0.9"})),
+        ("PUT /v1/catalog/deregister", json!({"Node": "b"})),
+        ("PUT /v1/catalog/deregister", json!({"Node": "b", "ServiceID": "gate"})),
+        ("PUT /v1/txn", json!([{"Node": {"Verb": "delete", "Node": {"Node": "b"}}}])),
+        ("PUT /v1/txn", json!([{"Check": {"Verb": "set", "Check": {"Node": "b", "CheckID": "down", "Name": "down"}}}])),
+    ] {
+        assert_eq!(wide.send(request, body.clone()).await.status, 403, "{request} {body}");
+    }
+    wide.ok("PUT /v1/catalog/register", on("b", &json!({"Service": "neighbour"}))).await;
+    wide.ok("PUT /v1/catalog/deregister", json!({"Node": "b", "ServiceID": "neighbour"})).await;
+
     let local = json!({"ID": "local", "Name": "gate", "Kind": "mesh-gateway", "Port": 8443, "TaggedAddresses": egress});
     assert_eq!(other.send("PUT /v1/agent/service/register", local.clone()).await.status, 403);
     gateway.ok("PUT /v1/agent/service/register", local).await;
     for (request, body) in [
         ("PUT /v1/agent/service/register", json!({"ID": "local", "Name": "gate"})),
         ("PUT /v1/agent/service/maintenance/local?enable=true", json!(null)),
+        ("PUT /v1/agent/check/register", json!({"Name": "down", "ServiceID": "local", "TTL": "1s"})),
         ("PUT /v1/agent/service/deregister/local", json!(null)),
     ] {
         assert_eq!(other.send(request, body).await.status, 403, "{request}");

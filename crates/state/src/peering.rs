@@ -3,6 +3,7 @@
 mod callers;
 mod exports;
 mod federation;
+mod gateway_writes;
 mod gateways;
 mod imports;
 #[cfg(test)]

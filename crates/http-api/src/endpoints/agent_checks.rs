@@ -11,7 +11,7 @@ use lictor_rpc::extension::RegistrationChange;
 use lictor_types::{ApiError, CheckId, CheckStatus, HealthCheck, Requirement, Resource};
 use serde::Deserialize;
 
-use super::agent_services::{find as find_service, forward};
+use super::agent_services::{find as find_service, forward, require_for_mesh_gateway};
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, HttpError};
 use crate::extract::{Caller, PathSuffix};
@@ -31,6 +31,12 @@ async fn require_write(caller: &Caller, service_name: &str) -> Result<(), HttpEr
     caller.require(Requirement::write(resource, name)).await
 }
 
+/// Requires the gateway's rule for a check of a built-in mesh gateway.
+async fn require_for_instance(caller: &Caller, service_id: &str) -> Result<(), HttpError> {
+    let Some(instance) = find_service(caller, service_id) else { return Ok(()) };
+    require_for_mesh_gateway(caller, &instance.kind, &instance.tagged_addresses).await
+}
+
 /// Requires write permission on any existing checks that `checks` would replace. `service_name` is their owner, or
 /// empty for the node.
 pub(crate) async fn require_replaced(
@@ -39,9 +45,11 @@ pub(crate) async fn require_replaced(
     checks: &[CheckDefinition],
 ) -> Result<(), HttpError> {
     for check in checks {
-        if let Some(before) = find(caller, check.id_text()).filter(|before| before.service_name != service_name) {
+        let Some(before) = find(caller, check.id_text()) else { continue };
+        if before.service_name != service_name {
             require_write(caller, &before.service_name).await?;
         }
+        require_for_instance(caller, &before.service_id).await?;
     }
     Ok(())
 }
@@ -98,6 +106,7 @@ pub(crate) async fn register(caller: Caller, body: JsonBody) -> HandlerResult {
         find_service(&caller, id).ok_or_else(absent)?.name.into()
     };
     require_write(&caller, &service_name).await?;
+    require_for_instance(&caller, &definition.service_id).await?;
     require_aliased(&caller, &definition.service_id, std::slice::from_ref(&definition)).await?;
     require_replaced(&caller, &service_name, std::slice::from_ref(&definition)).await?;
     caller.state.agent.local.register_check(definition, caller.credential.clone()).await?;
@@ -115,6 +124,7 @@ async fn changeable(caller: &Caller, id: &str) -> Result<CheckId, HttpError> {
     }
     let check = find(caller, id).ok_or_else(|| unknown_check(id))?;
     require_write(caller, &check.service_name).await?;
+    require_for_instance(caller, &check.service_id).await?;
     Ok(CheckId::try_from(id.to_owned()).map_err(|error| ApiError::bad_request(error.to_string()))?)
 }
 

@@ -266,7 +266,7 @@ async fn changeable(caller: &Caller, id: &str) -> Result<ServiceId, HttpError> {
 
 /// Requires the gateway's rule for an instance of a built-in mesh gateway. Only the servers evaluate that rule, and a
 /// gateway's routes need exactly it.
-async fn require_for_mesh_gateway(
+pub(super) async fn require_for_mesh_gateway(
     caller: &Caller,
     kind: &str,
     addresses: &BTreeMap<String, ServiceAddress>,

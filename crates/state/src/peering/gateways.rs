@@ -11,15 +11,13 @@ use lictor_peering::mesh::{
 use lictor_peering::names::{self, ExportedName, PROXY_SUFFIX};
 use lictor_peering::{MeshAccess, TrustBundle};
 use lictor_types::intention::WILDCARD;
-use lictor_types::transaction::TransactionOperation;
-use lictor_types::{ApiError, CheckServiceNode, CheckStatus, Command, ConfigKind, Index, NodeName, NodeService};
+use lictor_types::{ApiError, CheckServiceNode, CheckStatus, ConfigKind, Index};
 
 use super::exports::is_exportable;
 use crate::access::Rules;
 use crate::changes::Table;
 use crate::published::Published;
 use crate::store::Store;
-use crate::tables::nodes::node_key;
 use crate::tables::peerings::import_key;
 use crate::tables::services::{SERVERS, serves_peers};
 use crate::watches::{Watch, WatchKey};
@@ -49,25 +47,6 @@ impl Store {
     pub fn mesh_gateways(&self) -> Vec<CheckServiceNode> {
         let instances = self.services.of_mesh_gateways().flat_map(|name| self.exported_instances(name));
         instances.filter(|instance| serves_peers(&instance.service)).collect()
-    }
-
-    /// Whether `command` writes, replaces or removes the instance of a built-in mesh gateway.
-    pub fn changes_mesh_gateway(&self, command: &Command) -> bool {
-        let is_stored = |node: &NodeName, id: &str| {
-            self.services.get(&node_key(node), id).is_some_and(|stored| serves_peers(stored))
-        };
-        let is_gateway =
-            |node: &NodeName, service: &NodeService| serves_peers(service) || is_stored(node, service.id_text());
-
-        match command {
-            Command::Register(new) => new.service.as_ref().is_some_and(|service| is_gateway(&new.node, service)),
-            Command::Deregister(old) => old.service_id.as_ref().is_some_and(|id| is_stored(&old.node, id.as_str())),
-            Command::Transaction(transaction) => transaction.operations.iter().any(|operation| match operation {
-                TransactionOperation::Service(write) => !operation.is_read() && is_gateway(&write.node, &write.service),
-                _ => false,
-            }),
-            _ => false,
-        }
     }
 
     /// The addresses of a peer's mesh gateways, as it has last exported them.
