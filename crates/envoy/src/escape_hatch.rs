@@ -18,52 +18,75 @@ use lictor_types::service::KIND_CONNECT_PROXY;
 use prost::{Message, Name};
 use serde_json::{Map, Value};
 
+use crate::extensions::Direction;
 use crate::protobuf::field;
 use crate::{Kind, ProxySnapshot, Resources, UpstreamSnapshot, clusters, listeners, names, tls};
 use lictor_proxy_config::Settings;
 
 mod json;
 
-/// Applies the escape hatches to `resources`.
+/// Applies the escape hatches to `resources`, but for the listeners of the `closed` directions. Describes the invalid ones.
 ///
-/// # Errors
-/// Names the invalid setting and the reason.
-pub(crate) fn replace(snapshot: &ProxySnapshot, resources: &mut Resources) -> Result<(), String> {
+/// In place of an invalid cluster, the generated one stays. An invalid listener is left out, because its filters may
+/// have been meant to restrict calls.
+pub(crate) fn replace(snapshot: &ProxySnapshot, closed: &[Direction], resources: &mut Resources) -> Vec<String> {
     if snapshot.proxy.kind != KIND_CONNECT_PROXY {
-        return Ok(());
+        return Vec::new();
     }
+
     let settings = Settings::of(&snapshot.proxy.proxy.config);
-    read(&settings, "envoy_local_cluster_json", |written| {
-        let own = Cluster { name: names::LOCAL_APP.into(), ..Cluster::default() };
-        put_cluster(resources, &own, written)
-    })?;
-    read(&settings, "envoy_public_listener_json", |written| {
-        let listener = guarded(snapshot, written.clone())?;
-        put_listener(resources, &listeners::for_callers(snapshot), written, listener)
-    })?;
+    let own = Cluster { name: names::LOCAL_APP.into(), ..Cluster::default() };
+    let local = read(&settings, "envoy_local_cluster_json", |written| put_cluster(resources, &own, written));
+    let mut problems = Vec::from_iter(local.err());
+
+    if !closed.contains(&Direction::Inbound) {
+        let ours = listeners::for_callers(snapshot);
+        let encode = |written: &Map<String, Value>| guarded(snapshot, written.clone());
+        problems.extend(replace_listener(&settings, "envoy_public_listener_json", &ours, encode, resources).err());
+    }
+
     for upstream in &snapshot.upstreams {
         let of_upstream = |problem: String| format!("upstream {:?}: {problem}", names::upstream(&upstream.upstream));
-        of_calls(snapshot, upstream, resources).map_err(of_upstream)?;
+        let settings = Settings::of(&upstream.upstream.config);
+
+        // An upstream without a local port or socket has no listener.
+        if let Some(ours) = listeners::for_upstream(upstream).filter(|_| !closed.contains(&Direction::Outbound)) {
+            let replaced = replace_listener(&settings, "envoy_listener_json", &ours, encoded::<Listener>, resources);
+            problems.extend(replaced.err().map(of_upstream));
+        }
+        if upstream.chain.is_default {
+            problems.extend(replace_clusters(snapshot, upstream, resources).err().map(of_upstream));
+        }
     }
-    Ok(())
+
+    problems
 }
 
-fn of_calls(snapshot: &ProxySnapshot, upstream: &UpstreamSnapshot, resources: &mut Resources) -> Result<(), String> {
-    let settings = Settings::of(&upstream.upstream.config);
-    // An upstream without a local port or socket has no listener.
-    if let Some(ours) = listeners::for_upstream(upstream) {
-        read(&settings, "envoy_listener_json", |written| {
-            put_listener(resources, &ours, written, encoded::<Listener>(written)?)
-        })?;
+fn replace_listener(
+    settings: &Settings<'_>,
+    key: &str,
+    ours: &Listener,
+    encode: impl FnOnce(&Map<String, Value>) -> Result<Vec<u8>, String>,
+    resources: &mut Resources,
+) -> Result<(), String> {
+    let replaced = read(settings, key, |written| put_listener(resources, ours, written, encode(written)?));
+    if replaced.is_err() {
+        resources.entry(Kind::Listener).or_default().remove(&ours.name);
     }
-    if !upstream.chain.is_default {
-        return Ok(());
-    }
-    read(&settings, "envoy_cluster_json", |written| {
-        clusters::of_upstream(snapshot, upstream).into_iter().try_for_each(|ours| {
-            let Cluster { name, transport_socket, .. } = ours;
-            put_cluster(resources, &Cluster { name, transport_socket, ..Cluster::default() }, written)
-        })
+
+    replaced.map_err(|problem| format!("{problem}; the listener is closed"))
+}
+
+fn replace_clusters(
+    snapshot: &ProxySnapshot,
+    upstream: &UpstreamSnapshot,
+    resources: &mut Resources,
+) -> Result<(), String> {
+    read(&Settings::of(&upstream.upstream.config), "envoy_cluster_json", |written| {
+        for Cluster { name, transport_socket, .. } in clusters::of_upstream(snapshot, upstream) {
+            put_cluster(resources, &Cluster { name, transport_socket, ..Cluster::default() }, written)?;
+        }
+        Ok(())
     })
 }
 

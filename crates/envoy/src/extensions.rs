@@ -3,7 +3,7 @@
 //! Invariants
 //! - Only extensions from `proxy-defaults` and the proxy's own service apply, never those of an upstream. Otherwise its
 //!   owner could modify other services' proxies (CVE-2023-2816).
-//! - Envoy never gets a configuration that lacks a required extension.
+//! - Envoy never gets a listener that lacks a required extension.
 
 use envoy_types::pb::envoy::config::core::v3::DataSource;
 use envoy_types::pb::envoy::config::core::v3::data_source::Specifier;
@@ -52,17 +52,26 @@ fn program<'a>(extension: &Settings<'a>) -> Result<(Direction, &'a str), &'stati
     }
 }
 
-/// Checks that every required extension can be applied.
-///
-/// # Errors
-/// Names the extension and the reason.
-pub(crate) fn check(snapshot: &ProxySnapshot) -> Result<(), String> {
-    let mut required = extensions(snapshot).filter(|it| it.truth("Required"));
-    let missing = required.find_map(|it| Some((it.text("Name"), program(&it).err()?)));
-    match missing.filter(|_| snapshot.proxy.kind == KIND_CONNECT_PROXY) {
-        Some((name, why)) => Err(format!("EnvoyExtensions: {name} is required, but {why}")),
-        None => Ok(()),
+/// The required extensions that cannot be applied: the traffic that each was meant for, and the reason.
+pub(crate) fn unusable(snapshot: &ProxySnapshot) -> Vec<(Direction, String)> {
+    if snapshot.proxy.kind != KIND_CONNECT_PROXY {
+        return Vec::new();
     }
+
+    let mut unusable = Vec::new();
+    for extension in extensions(snapshot).filter(|extension| extension.truth("Required")) {
+        let Err(why) = program(&extension) else { continue };
+        let arguments = extension.within("Arguments").unwrap_or_default();
+        let is_outbound = ["Listener", "ListenerType"].iter().any(|key| arguments.text(key) == "outbound");
+        let (direction, traffic) =
+            if is_outbound { (Direction::Outbound, "outbound") } else { (Direction::Inbound, "inbound") };
+
+        let name = extension.text("Name");
+        let problem = format!("EnvoyExtensions: {name} is required, but {why}, so {traffic} calls are rejected");
+        unusable.push((direction, problem));
+    }
+
+    unusable
 }
 
 /// Adds the scripts for `direction` to `listener`, after RBAC and just before the router.
@@ -142,6 +151,18 @@ mod tests {
         snapshot.upstreams[0].chain.envoy_extensions =
             OpaqueList(vec![json!({"Name": "builtin/lua", "Arguments": arguments})]);
         assert_eq!(listeners::listeners(&snapshot), before);
+    }
+
+    #[test]
+    fn unusable_required_extension_closes_the_listeners_of_its_direction() {
+        for (direction, remaining) in [("inbound", "api:"), ("outbound", "public_listener:")] {
+            let extension = json!({"Name": "builtin/wasm", "Required": true, "Arguments": {"ListenerType": direction}});
+            let (resources, problems) = crate::applicable_resources(&with(extension));
+
+            let names = Vec::from_iter(resources[&crate::Kind::Listener].keys());
+            assert!(names.len() == 1 && names[0].starts_with(remaining), "{direction}: {names:?}");
+            assert!(problems[0].ends_with(&format!("so {direction} calls are rejected")), "{problems:?}");
+        }
     }
 
     #[test]

@@ -34,6 +34,8 @@ mod transparent;
 
 pub use delta::{DeltaStream, Refused};
 pub use lictor_proxy_config::{Leaf, LinkedServiceSnapshot, PassthroughSnapshot, ProxySnapshot, UpstreamSnapshot};
+#[doc(hidden)]
+pub use resources::applicable_resources;
 pub use resources::{Kind, Resources, resources};
 
 #[doc(hidden)]

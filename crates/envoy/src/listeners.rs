@@ -61,6 +61,17 @@ pub(crate) fn listeners(snapshot: &ProxySnapshot) -> Vec<Listener> {
     listeners.into_iter().map(|listener| logs.add_to(listener)).collect()
 }
 
+/// The names of a sidecar's generated listeners for the calls of one direction.
+pub(crate) fn names(snapshot: &ProxySnapshot, direction: Direction) -> Vec<String> {
+    match direction {
+        Direction::Inbound => vec![for_callers(snapshot).name],
+        Direction::Outbound => {
+            let upstreams = snapshot.upstreams.iter().filter_map(for_upstream);
+            upstreams.chain(transparent::listener(snapshot)).map(|listener| listener.name).collect()
+        }
+    }
+}
+
 /// The public listener's bind address.
 pub(crate) fn host(snapshot: &ProxySnapshot) -> &str {
     let proxy = &snapshot.proxy;

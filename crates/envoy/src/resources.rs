@@ -7,6 +7,7 @@ use envoy_types::pb::envoy::config::core::v3::{AggregatedConfigSource, ApiVersio
 use envoy_types::pb::google::protobuf::Any;
 use prost::Message;
 
+use crate::extensions::Direction;
 use crate::{ProxySnapshot, clusters, endpoints, escape_hatch, extensions, listeners, routes, tls};
 
 /// A resource kind, in send order: a resource may refer only to those that Envoy already has.
@@ -57,7 +58,14 @@ pub type Resources = BTreeMap<Kind, BTreeMap<String, Any>>;
 /// # Errors
 /// Names the invalid proxy setting and the reason.
 pub fn resources(snapshot: &ProxySnapshot) -> Result<Resources, String> {
-    extensions::check(snapshot)?;
+    let (resources, problems) = applicable_resources(snapshot);
+    problems.into_iter().next().map_or(Ok(resources), Err)
+}
+
+/// Generates Envoy's resources in spite of invalid settings, and describes each of those.
+///
+/// An invalid setting must not hold back a new deny or certificate. A listener that would lack a guard is left out.
+pub fn applicable_resources(snapshot: &ProxySnapshot) -> (Resources, Vec<String>) {
     let secrets = tls::secrets(snapshot).into_iter().map(|it| (it.name.clone(), it.encode_to_vec())).collect();
     let clusters = clusters::clusters(snapshot).into_iter().map(|it| (it.name.clone(), it.encode_to_vec())).collect();
     let endpoints =
@@ -76,6 +84,14 @@ pub fn resources(snapshot: &ProxySnapshot) -> Result<Resources, String> {
         of(Kind::Listener, listeners),
         of(Kind::Route, routes),
     ]);
-    escape_hatch::replace(snapshot, &mut resources)?;
-    Ok(resources)
+
+    let (closed, mut problems): (Vec<Direction>, Vec<String>) = extensions::unusable(snapshot).into_iter().unzip();
+    for direction in &closed {
+        for name in listeners::names(snapshot, *direction) {
+            resources.entry(Kind::Listener).or_default().remove(&name);
+        }
+    }
+
+    problems.extend(escape_hatch::replace(snapshot, &closed, &mut resources));
+    (resources, problems)
 }

@@ -143,7 +143,7 @@ fn check_all_proxies(fixture: &Fixture) -> Vec<Vec<usize>> {
         check_plans(&snapshot);
         let generated = resources(&snapshot);
         assert!(generated == resources(&snapshot), "the same snapshot gives other bytes");
-        // An escape hatch may be invalid, in which case nothing is sent.
+        // An escape hatch may be invalid.
         let Ok(generated) = generated else {
             counts.push(Vec::new());
             continue;

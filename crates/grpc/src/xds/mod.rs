@@ -158,14 +158,12 @@ impl Served {
     }
 
     fn update(&mut self, snapshot: &ProxySnapshot) {
-        match lictor_envoy::resources(snapshot) {
-            Ok(resources) => self.delta.tell(resources),
-            Err(problem) => tracing::error!(
-                proxy = self.proxy,
-                problem,
-                "invalid proxy setting; Envoy keeps its previous configuration and intentions until it is fixed"
-            ),
+        let (resources, problems) = lictor_envoy::applicable_resources(snapshot);
+        for problem in problems {
+            tracing::error!(proxy = self.proxy, problem, "invalid proxy setting");
         }
+
+        self.delta.tell(resources);
     }
 
     fn ended(&self, error: ApiError) -> Status {

@@ -196,21 +196,26 @@ async fn intention_change_updates_listener() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_setting_keeps_config_until_fixed() {
+async fn invalid_setting_holds_back_no_update_and_closes_only_its_listener() {
     let tested = Tested::with_proxy().await;
     let mut envoy = tested.envoy(PROXY).await;
     envoy.takes(Kind::Cluster).await;
     envoy.requests.send(about(Kind::Listener)).await.unwrap();
     envoy.takes(Kind::Listener).await;
-    for (port, written) in [(21001, "{"), (21002, "")] {
-        let config = json!({"envoy_local_cluster_json": written});
-        let proxy = json!({"DestinationServiceName": "web", "LocalServicePort": 8080, "Config": config});
+
+    for (port, key, is_open) in [
+        (21001, "envoy_local_cluster_json", true),
+        (21002, "envoy_public_listener_json", false),
+        (21003, "other", true),
+    ] {
+        let proxy = json!({"DestinationServiceName": "web", "LocalServicePort": 8080, "Config": {key: "{"}});
         tested.register(json!({"Name": PROXY, "Kind": "connect-proxy", "Port": port, "Proxy": proxy})).await;
-        // Longer than the debounce interval.
-        tokio::time::sleep(Duration::from_secs(5)).await;
+
+        let listeners = envoy.takes(Kind::Listener).await;
+        let names = Vec::from_iter(listeners.into_iter().map(|listener| listener.name));
+        assert_eq!(names.len(), usize::from(is_open), "{key}: {names:?}");
+        assert!(names.iter().all(|name| name.ends_with(&format!(":{port}"))), "{names:?}");
     }
-    let names = envoy.takes(Kind::Listener).await.into_iter().map(|it| it.name).collect::<Vec<_>>();
-    assert!(names.len() == 1 && names[0].ends_with(":21002"), "{names:?}");
     tested.stop().await;
 }
 
