@@ -163,7 +163,9 @@ impl Guards {
             },
             (EXT_AUTHZ, Traffic::Gateway) => "does not apply to a Gateway: use externalAuth in a GatewayTrafficPolicy",
             (EXT_AUTHZ, Traffic::Outbound) => "applies only to inbound calls",
-            (CLOSED, _) => "stands in for a guard that is not stored: see the condition Synced of the ServiceDefaults",
+            (CLOSED, _) => {
+                "stands in for a guard that is not stored: see the condition Synced of the ServiceDefaults or ProxyDefaults"
+            }
             _ if is_required => "is required, and needs Envoy",
             _ => return self.skipped.push(name.to_owned()),
         };

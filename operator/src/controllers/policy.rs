@@ -33,6 +33,7 @@ mod entry;
 pub(crate) mod gateways;
 pub(crate) mod guards;
 mod intentions;
+mod mesh_restrictions;
 mod names;
 mod owned_secret;
 pub(crate) mod owners;

@@ -13,9 +13,13 @@ use serde_json::{Value, json};
 
 use super::entry::{self, intentions_json, sources_json};
 use super::resource::{Desired, Problem};
-use super::{guards, peer_sources};
+use super::salvage::NO_KEYS;
+use super::{guards, mesh_restrictions, peer_sources};
 
 const MODE: &str = "MutualTLSMode";
+const KEYS: &str = "JSONWebKeySet";
+/// The fields of a JWT provider that decide which JWTs are valid.
+const JWT_CONDITIONS: [&str; 4] = [KEYS, "Issuer", "Audiences", "ClockSkewSeconds"];
 
 /// A normalized entry that stands in for a desired one.
 pub(super) struct Closing {
@@ -30,6 +34,9 @@ impl Closing {
         match kind {
             Kind::ServiceDefaults | Kind::ProxyDefaults => Self::of_defaults(kind, name, desired, stored),
             Kind::ServiceIntentions => Self::with_unchanged_sources(desired, stored),
+            Kind::Mesh => Self::of_mesh(name, desired, stored),
+            // Without a stored provider, what needs it is denied already.
+            Kind::JwtProvider => Self::of_jwt_provider(name, desired, stored?),
             _ => None,
         }
     }
@@ -47,10 +54,14 @@ impl Closing {
         (closing.is_some() || is_applied).then(|| Self { body: salvaged.to_owned(), effect })
     }
 
+    /// For invalid intentions of which no source can be read, so that they allow none of the `stored` ones.
+    pub(super) fn without_sources(stored: &str) -> Option<Self> {
+        Some(Self { body: entry::with_denied(stored, |_| true)?, effect: "the stored sources are denied" })
+    }
+
     /// For an entry that the servers reject, usually because of the service's protocol.
     pub(super) fn rejected(kind: Kind, name: &str, desired: &str, stored: Option<&str>) -> Option<Self> {
         match kind {
-            Kind::ServiceDefaults | Kind::ProxyDefaults => Self::of_defaults(kind, name, desired, stored),
             Kind::ServiceIntentions => {
                 // The servers have accepted the stored sources.
                 let stored = local_sources(stored);
@@ -59,7 +70,7 @@ impl Closing {
                 })?;
                 Some(Self { body, effect: "the sources that have new permissions or ports are denied" })
             }
-            _ => None,
+            _ => Self::over_budget(kind, name, desired, stored),
         }
     }
 
@@ -89,14 +100,19 @@ impl Closing {
             body[MODE] = mode.into();
         }
 
-        let effect = if has_new_guards && kind == Kind::ProxyDefaults {
+        let is_unreadable = desired["EnvoyExtensions"][0]["Name"] == CLOSED;
+        let effect = if has_new_guards && kind == Kind::ProxyDefaults && !is_unreadable {
             // Closing every service of the mesh would do more harm than these, which deny where they cannot apply.
             body["EnvoyExtensions"] = desired["EnvoyExtensions"].clone();
             "only its extensions apply"
         } else if has_new_guards {
             extensions.push(json!({ "Name": CLOSED, "Required": true }));
             body["EnvoyExtensions"] = extensions.into();
-            "all calls of the service are denied"
+            if kind == Kind::ProxyDefaults {
+                "all calls in the mesh are denied"
+            } else {
+                "all calls of the service are denied"
+            }
         } else if is_stricter {
             "only its mutualTLSMode applies"
         } else if was_closed {
@@ -105,6 +121,35 @@ impl Closing {
             return None;
         };
 
+        Self::normalized(kind, name, body, effect)
+    }
+
+    fn of_mesh(name: &str, desired: &str, stored: Option<&str>) -> Option<Self> {
+        let mut body = stored.map_or(Some(json!({})), |stored| stored.parse::<Value>().ok())?;
+        let before = body.clone();
+        mesh_restrictions::tighten(&mut body, &desired.parse().ok()?);
+
+        // A stored entry may be the result of an earlier pass, so the message stays.
+        if stored.is_none() && body == before {
+            return None;
+        }
+        Self::normalized(Kind::Mesh, name, body, "only the settings that restrict more than the last good entry apply")
+    }
+
+    fn of_jwt_provider(name: &str, desired: &str, stored: &str) -> Option<Self> {
+        let (desired, mut body): (Value, Value) = (desired.parse().ok()?, stored.parse().ok()?);
+        if desired[KEYS]["Local"]["JWKS"] == NO_KEYS {
+            body[KEYS] = desired[KEYS].clone();
+            return Self::normalized(Kind::JwtProvider, name, body, "it accepts no JWT");
+        }
+
+        for field in JWT_CONDITIONS {
+            body[field] = desired[field].clone();
+        }
+        Self::normalized(Kind::JwtProvider, name, body, "only its keys, issuer, audiences and clock skew apply")
+    }
+
+    fn normalized(kind: Kind, name: &str, mut body: Value, effect: &'static str) -> Option<Self> {
         // The stored form has no empty field.
         body.as_object_mut()?.retain(|_, value| !value.is_null() && *value != "" && *value != json!([]));
         Some(Self { body: entry::normalize(kind, name, body, Desired::default()).ok()?.body?, effect })

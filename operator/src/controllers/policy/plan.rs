@@ -389,7 +389,14 @@ impl<'a> Planner<'a> {
         let is_writable = inputs.stored(kind, target).is_none() || inputs.owner(kind, target).is_some();
         let desired = self.desired_body(valid).filter(|_| is_writable);
         let close = if problem.needs_an_edit() { Closing::invalid } else { Closing::over_budget };
-        let closing = desired.and_then(|body| close(kind, target, &body, inputs.own_body(kind, target)));
+        let stored = inputs.own_body(kind, target);
+        let closing = match desired {
+            Some(body) => close(kind, target, &body, stored),
+            None if kind == Kind::ServiceIntentions && problem.needs_an_edit() => {
+                stored.and_then(Closing::without_sources)
+            }
+            None => None,
+        };
         let Some(closing) = closing else { return self.plan.settled.push((resource, Err(problem))) };
 
         self.accepted.insert((kind, target));

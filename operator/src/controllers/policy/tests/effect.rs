@@ -221,3 +221,88 @@ async fn invalid_defaults_close_the_service_only_if_they_guard_it() {
         assert_eq!(entry["EnvoyExtensions"][0]["Name"] == lictor_proxy_config::guards::CLOSED, is_closed, "{spec}");
     }
 }
+
+#[tokio::test]
+async fn caller_that_invalid_intentions_have_removed_is_denied() {
+    let mut cluster = MeshCluster::new(KUBERNETES);
+    cluster.start("shop_api");
+    let mistake = "{name: 'jo*', action: allow}";
+    let allowed = "{name: web, action: allow}";
+
+    for (sources, expected) in [(mistake, ""), (allowed, "+shop_web"), (mistake, "-shop_web"), (allowed, "+shop_web")] {
+        cluster.apply(ServiceIntentions, "shop/api", &intentions("name: api", sources));
+        cluster.sync().await;
+
+        assert_eq!(cluster.sources("shop_api"), expected, "{sources}");
+        assert_eq!(cluster.sync().await, Vec::<String>::new(), "it settles");
+    }
+}
+
+#[tokio::test]
+async fn invalid_guard_of_proxy_defaults_closes_the_mesh_only_from_an_admin_namespace() {
+    let guard = "{envoyExtensions: [{name: '', required: true}]}";
+    for (id, spec, is_closed) in [
+        ("consul/global", guard, true),
+        ("consul/global", "{envoyExtensions: [{name: ''}]}", false),
+        ("shop/global", guard, false),
+    ] {
+        let mut cluster = MeshCluster::new(KUBERNETES);
+        cluster.apply(Kind::ProxyDefaults, id, spec);
+
+        cluster.sync().await;
+
+        let entry = cluster.servers.entry("/v1/config/proxy-defaults/global");
+        assert_eq!(
+            entry["EnvoyExtensions"][0]["Name"] == lictor_proxy_config::guards::CLOSED,
+            is_closed,
+            "{id} {spec}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn invalid_mesh_applies_what_restricts_and_nothing_that_loosens() {
+    let mut cluster = MeshCluster::new(KUBERNETES);
+    let last_good =
+        "{allowEnablingPermissiveMutualTLS: true, validateClusters: true, http: {sanitizeXForwardedClientCert: true}}";
+    cluster.apply(Kind::Mesh, "consul/mesh", last_good);
+    cluster.sync().await;
+
+    let invalid = "{transparentProxy: {meshDestinationsOnly: true}, tls: {incoming: {tlsMinVersion: TLS1.3}},
+        http: {incoming: {requestNormalization: {insecureDisablePathNormalization: true, headersWithUnderscoresAction: REJECT}}}}";
+    cluster.apply(Kind::Mesh, "consul/mesh", invalid);
+    cluster.sync().await;
+
+    let entry = cluster.servers.entry("/v1/config/mesh/mesh");
+    let normalization = &entry["HTTP"]["Incoming"]["RequestNormalization"];
+    assert_eq!(entry["TransparentProxy"]["MeshDestinationsOnly"], true, "{entry}");
+    assert_eq!(entry["TLS"]["Incoming"]["TLSMinVersion"], "TLSv1_3");
+    assert_eq!(normalization["HeadersWithUnderscoresAction"], "REJECT_REQUEST");
+    assert_ne!(entry["AllowEnablingPermissiveMutualTLS"], true);
+
+    assert_eq!(entry["ValidateClusters"], true);
+    assert_eq!(entry["HTTP"]["SanitizeXForwardedClientCert"], true);
+    assert_ne!(normalization["InsecureDisablePathNormalization"], true);
+    assert_eq!(cluster.sync().await, Vec::<String>::new(), "it settles");
+}
+
+#[tokio::test]
+async fn invalid_jwt_provider_accepts_only_what_it_would_accept_if_valid() {
+    let mut cluster = MeshCluster::new(KUBERNETES);
+    let mut stored = async |spec: &str| {
+        cluster.apply(Kind::JwtProvider, "consul/okta", spec);
+        cluster.sync().await;
+        assert_eq!(cluster.sync().await, Vec::<String>::new(), "it settles");
+        cluster.servers.entry("/v1/config/jwt-provider/okta")
+    };
+    let keys = "jsonWebKeySet: {remote: {uri: 'https://okta.example/keys'}}";
+    stored(&format!("{{{keys}}}")).await;
+
+    let entry = stored(&format!("{{{keys}, audiences: [shop], locations: [{{}}]}}")).await;
+    assert_eq!(entry["Audiences"], json!(["shop"]));
+    assert_eq!(entry["JSONWebKeySet"]["Remote"]["URI"], "https://okta.example/keys");
+
+    let entry = stored("{jsonWebKeySet: {remote: {uri: 'okta.example/new'}}}").await;
+    assert_eq!(entry["JSONWebKeySet"]["Local"]["JWKS"], super::super::salvage::NO_KEYS);
+    assert!(entry["JSONWebKeySet"]["Remote"].is_null(), "{entry}");
+}

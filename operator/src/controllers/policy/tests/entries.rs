@@ -62,7 +62,10 @@ async fn bad_update_leaves_the_last_good_entry_even_against_a_newer_resource() {
     let cluster = synced().await;
     cluster.apply(ServiceIntentions, "shop/newer", DENY_WEB);
     for (spec, problem) in [
-        ("{destination: {name: api}, sources: [{name: 'we*', action: allow}]}", "Invalid: spec.sources[0].name"),
+        (
+            "{destination: {name: api}, sources: [{name: web, action: allow}, {name: 'we*', action: allow}]}",
+            "Invalid: spec.sources[1].name",
+        ),
         (ALLOW_GET, "ConsulAgentError: the servers refused the request: the protocol is tcp"),
     ] {
         cluster.apply(ServiceIntentions, "shop/api", spec);
