@@ -19,6 +19,11 @@ impl<'a> Scope<'a> {
         Self { is_namespaced: datacenter.spec.naming() == Naming::Namespaced, namespace }
     }
 
+    /// The names under `inject.naming: Namespaced`.
+    pub(crate) fn namespaced(namespace: &'a str) -> Self {
+        Self { is_namespaced: true, namespace }
+    }
+
     /// The names as the pod of `sidecar` sees them, for a user who cannot read the datacenter.
     pub(crate) fn of_sidecar(sidecar: &'a crate::sidecar::Sidecar) -> Self {
         let namespace = sidecar.namespace();

@@ -106,8 +106,14 @@ impl Command {
     /// # Errors
     /// The agent is unreachable, or the servers keep no traffic.
     pub async fn run_at(&self, agent: &Client, note: Note) -> Result<Report, Error> {
-        let mesh_names = self.resolve(agent, None).await?;
-        View { command: self, namespace: None, mesh_names, cluster: None }.run(agent, note).await
+        self.run_in(agent, None, note).await
+    }
+
+    /// Like [`Self::run_at`], for the services of one Kubernetes namespace.
+    #[doc(hidden)]
+    pub async fn run_in(&self, agent: &Client, namespace: Option<&str>, note: Note) -> Result<Report, Error> {
+        let mesh_names = self.resolve(agent, namespace.map(Scope::namespaced)).await?;
+        View { command: self, namespace, mesh_names, cluster: None }.run(agent, note).await
     }
 
     pub(crate) async fn run(&self, cluster: &Cluster) -> Result<Report> {

@@ -126,14 +126,14 @@ fn is_of_service(kind: &str) -> bool {
     kind.starts_with("service-")
 }
 
-/// The name under which the entry is stored. One that was stored with a dot must stay within reach.
-async fn stored_name(api: &Api, kind: &str, name: &str) -> String {
+/// The mesh name that a dotted `name` stands for, if no entry is stored under `name` itself.
+async fn other_spelling(api: &Api, kind: &str, name: &str) -> Option<String> {
     let may_differ = is_of_service(kind) && name.contains('.');
-    if may_differ && matches!(api.find::<Value>(&path_of(kind, name), &[]).await, Ok(None)) {
-        return ServiceNames::lookup(api, name).await;
+    if !may_differ || !matches!(api.find::<Value>(&path_of(kind, name), &[]).await, Ok(None)) {
+        return None;
     }
 
-    name.to_owned()
+    Some(ServiceNames::lookup(api, name).await).filter(|mesh_name| mesh_name != name)
 }
 
 /// Warns of the services in a written `entry` that are spelt so that they match no call.
@@ -152,10 +152,14 @@ async fn check_names(api: &Api, entry: &Value, output: Output) -> Output {
 }
 
 async fn read(api: &Api, kind: &str, name: &str) -> Result<Output, Failure> {
-    let name = &stored_name(api, kind, name).await;
+    let mesh_name = other_spelling(api, kind, name).await;
+    let warning =
+        mesh_name.as_ref().map(|mesh_name| format!("no entry is named {name}, so this is {kind}/{mesh_name}"));
+    let name = mesh_name.as_deref().unwrap_or(name);
+
     let failed = Failure::because(format!("Error reading config entry {kind}/{name}"));
     let entry: Value = api.get(&path_of(kind, name), &[]).await.map_err(failed)?;
-    Output::json(&entry, 4)
+    Ok(Output::json(&entry, 4)?.with_warnings(warning))
 }
 
 async fn list(api: &Api, flags: &ListFlags) -> Result<Output, Failure> {
@@ -193,11 +197,20 @@ async fn delete(api: &Api, flags: &DeleteFlags) -> Result<Output, Failure> {
     let entry = flags.filename.as_deref().map(input::structured).transpose();
     let (kind, name) = match &entry.map_err(Failure::because("Failed to load data"))? {
         Some(entry) => (text_field(entry, "Kind").to_owned(), name_of(entry).to_owned()),
-        None => (flags.kind.clone(), stored_name(api, &flags.kind, &flags.name).await),
+        None => (flags.kind.clone(), flags.name.clone()),
     };
     if kind.is_empty() || name.is_empty() {
         return Err(Failure::new("Must specify the -kind and -name of the entry, or a -filename that holds them"));
     }
+    // A write takes the name as it is, so a delete must not remove another entry.
+    if flags.filename.is_none()
+        && let Some(mesh_name) = other_spelling(api, &kind, &name).await
+    {
+        return Err(Failure::new(format!(
+            "Config entry not deleted: no entry is named {kind}/{name}. For that of the mesh service, use -name {mesh_name}"
+        )));
+    }
+
     let index = flags.modify_index.to_string();
     let query = [("cas", index.as_str())];
     let query = if flags.cas { &query[..] } else { &[] };
@@ -246,7 +259,8 @@ mod tests {
             ("PUT /v1/config", 200, "true"),
         ])
         .await;
-        read(&fake.api(), "service-intentions", "db.shop").await.unwrap();
+        let warning = read(&fake.api(), "service-intentions", "db.shop").await.unwrap().remark;
+        assert!(warning.contains("this is service-intentions/shop_db"), "{warning}");
 
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("db.json");
@@ -254,6 +268,20 @@ mod tests {
         let flags = WriteFlags { source: file.to_str().unwrap().into(), ..WriteFlags::default() };
         let warnings = write(&fake.api(), &flags).await.unwrap().remark;
         assert!(warnings.contains("mean shop_db?") && warnings.contains("mean shop_web?"), "{warnings}");
+    }
+
+    #[tokio::test]
+    async fn dotted_name_deletes_no_other_entry() {
+        let fake = Fake::responding(&[
+            ("GET /v1/catalog/services", 200, r#"{"shop_db":[]}"#),
+            ("DELETE /v1/config/service-intentions/shop_db", 200, "{}"),
+        ])
+        .await;
+
+        let flags = DeleteFlags { kind: "service-intentions".into(), name: "db.shop".into(), ..DeleteFlags::default() };
+        let error = delete(&fake.api(), &flags).await.unwrap_err().to_string();
+        assert!(error.contains("use -name shop_db"), "{error}");
+        assert!(!fake.requests().iter().any(|request| request.starts_with("DELETE")));
     }
 
     #[tokio::test]

@@ -12,20 +12,24 @@ use crate::terminal;
 pub(crate) struct TrafficFlags<T: Args> {
     #[command(flatten)]
     command: T,
+    /// Show only the services of this Kubernetes namespace.
+    #[arg(short = 'n', long, value_name = "NAME")]
+    kubernetes_namespace: Option<String>,
     #[command(flatten)]
     api: ApiFlags,
 }
 
 pub(crate) async fn stat(flags: TrafficFlags<StatFlags>) -> Result<Output, Failure> {
-    run(Command::Stat(flags.command), &flags.api).await
+    run(Command::Stat(flags.command), flags.kubernetes_namespace.as_deref(), &flags.api).await
 }
 
 pub(crate) async fn edges(flags: TrafficFlags<EdgesFlags>) -> Result<Output, Failure> {
-    run(Command::Edges(flags.command), &flags.api).await
+    run(Command::Edges(flags.command), flags.kubernetes_namespace.as_deref(), &flags.api).await
 }
 
-async fn run(command: Command, api: &ApiFlags) -> Result<Output, Failure> {
-    let report = command.run_at(Api::connect(api)?.client(), |line| eprintln!("{}", terminal::text(line))).await;
+async fn run(command: Command, namespace: Option<&str>, api: &ApiFlags) -> Result<Output, Failure> {
+    let note = |line: &str| eprintln!("{}", terminal::text(line));
+    let report = command.run_in(Api::connect(api)?.client(), namespace, note).await;
     let report = report.map_err(|error| Failure::new(error.to_string()))?;
     Ok(Output::lines(Some(report.text).filter(|text| !text.is_empty())))
 }

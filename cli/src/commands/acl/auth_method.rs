@@ -158,8 +158,17 @@ impl MethodFlags {
     }
 }
 
+/// Keys of `Config` that only `-format json` shows.
+const SECRET_KEYS: [&str; 2] = ["OIDCClientSecret", "ServiceAccountJWT"];
+
 fn method_lines(method: &Value, is_listed: bool) -> serde_json::Result<Vec<String>> {
-    let method = AuthMethod::deserialize(method)?;
+    let mut method = AuthMethod::deserialize(method)?;
+    for key in method.config.to_map().keys() {
+        if SECRET_KEYS.iter().any(|secret| secret.eq_ignore_ascii_case(key)) {
+            method.config.set(key, json!("(hidden)"));
+        }
+    }
+
     let row = |name: &str, value: &str| format!("{name:METHOD_WIDTH$}{value}");
     let mut lines = Vec::new();
     if !is_listed {
@@ -463,6 +472,14 @@ mod tests {
     struct Cli {
         #[command(flatten)]
         flags: RuleFlags,
+    }
+
+    #[test]
+    fn text_hides_the_secrets_of_a_method() {
+        let config = json!({"OIDCClientID": "lictor", "OIDCClientSecret": "hunter1", "serviceaccountjwt": "hunter2"});
+        let text = method_lines(&json!({"Name": "sso", "Type": "oidc", "Config": config}), false).unwrap().concat();
+
+        assert!(text.contains("\"lictor\"") && text.contains("(hidden)") && !text.contains("hunter"), "{text}");
     }
 
     #[test]

@@ -51,6 +51,12 @@ struct Consumers {
     peers: Vec<String>,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Peering {
+    name: String,
+}
+
 fn fields(of: &mut Fields<'_, Exported>) {
     of.text("Service", |it| &it.service).within(
         "Consumers",
@@ -82,6 +88,8 @@ async fn export_by(api: &Api, flags: &ExportFlags) -> Result<Output, Failure> {
     }
 
     let name = &ServiceNames::lookup(api, name).await;
+    let warnings = unknown_peers(api, peers).await;
+
     let failed = Failure::because("Error reading config entry exported-services/default");
     let found: Option<Value> = api.find(ENTRY, &[]).await.map_err(failed)?;
     let index = found.as_ref().and_then(|entry| entry["ModifyIndex"].as_u64()).unwrap_or_default().to_string();
@@ -97,7 +105,19 @@ async fn export_by(api: &Api, flags: &ExportFlags) -> Result<Output, Failure> {
     if !written {
         return Err(Failure::new("Config entry was changed during update. Please try again"));
     }
-    Ok(Output::line(format!("Successfully exported service {name:?} to peers {:?}", peers.join(","))))
+
+    let message = format!("Successfully exported service {name:?} to peers {:?}", peers.join(","));
+    Ok(Output::line(message).with_warnings(warnings))
+}
+
+/// A warning for each of `peers` that has no peering. There is none if the token cannot list the peerings.
+async fn unknown_peers(api: &Api, peers: &[String]) -> Vec<String> {
+    let Ok(peerings) = api.get::<Vec<Peering>>("/v1/peerings", &[]).await else { return Vec::new() };
+
+    let unknown = peers.iter().filter(|peer| peerings.iter().all(|peering| peering.name != **peer));
+    unknown
+        .map(|peer| format!("no peering is named {peer:?}, so the export reaches it only once one is established"))
+        .collect()
 }
 
 /// Adds the service and its peers, skipping those already present.
@@ -162,6 +182,15 @@ mod tests {
         export_by(&fake.api(), &flags("db", &["east"])).await.unwrap();
         let sent: Value = serde_json::from_str(&fake.last_body()).unwrap();
         assert_eq!(sent["Services"][1], json!({"Name": "db", "Consumers": [{"Peer": "east"}]}));
+    }
+
+    #[tokio::test]
+    async fn export_warns_of_a_peer_without_a_peering() {
+        let peerings = ("GET /v1/peerings", 200, r#"[{"Name":"east"}]"#);
+        let fake = Fake::responding(&[peerings, ("PUT /v1/config?cas=0", 200, "true")]).await;
+
+        let warnings = export_by(&fake.api(), &flags("web", &["east", "waest"])).await.unwrap().remark;
+        assert!(warnings.contains("no peering is named \"waest\"") && !warnings.contains("east"), "{warnings}");
     }
 
     #[tokio::test]
