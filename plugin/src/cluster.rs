@@ -107,7 +107,8 @@ impl Cluster {
         })
     }
 
-    /// The datacenter for a verb whose `-n` selects workloads: that of the namespace's pods, else the only one.
+    /// The datacenter for a verb whose `-n` selects workloads: that of the namespace's pods, else the one in that
+    /// namespace, else the only one.
     pub(crate) async fn datacenter_of_workloads(&self) -> Result<Datacenter> {
         if let (Some(namespace), None) = (&self.chosen_namespace, &self.chosen_datacenter) {
             let params = ListParams::default().labels(&format!("{INJECTED_LABEL}=true")).limit(1);
@@ -117,6 +118,12 @@ impl Cluster {
                 return self.datacenter_of(&sidecar).await;
             }
         }
+
+        let has_datacenter = async || self.find_datacenters().await.is_ok_and(|datacenters| !datacenters.is_empty());
+        if self.chosen_namespace.is_some() && has_datacenter().await {
+            return self.datacenter().await;
+        }
+
         Self { chosen_namespace: None, ..self.clone() }.datacenter().await
     }
 
@@ -242,6 +249,11 @@ mod tests {
         assert_eq!(choose(Some("east"), None).await, "east/a");
         testing::assert_has(&choose(Some("east"), Some("b")).await, "no ConsulDatacenter named b in namespace east");
         testing::assert_has(&choose(Some("default"), None).await, "no ConsulDatacenter in namespace default");
+
+        let mut cluster = testing::cluster(&api);
+        cluster.chosen_namespace = Some("west".to_owned());
+        assert_eq!(cluster.datacenter_of_workloads().await.unwrap().to_string(), "west/b");
+
         create("default", "c");
         assert_eq!(choose(None, None).await, "default/c");
     }

@@ -15,6 +15,7 @@ mod cause;
 mod certificate;
 mod chain;
 mod declared_ports;
+mod destination;
 mod failures;
 mod filters;
 mod gateway;

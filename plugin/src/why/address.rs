@@ -95,6 +95,10 @@ impl Trace<'_> {
                 if row.is_none() {
                     self.require_foreign_address(&dialled).await?;
                 }
+                if let Some(call) = self.follow_destination(target).await? {
+                    return Ok(vec![call]);
+                }
+
                 self.outside(format!("{what} is outside the mesh"), target, resolved).await?;
                 Vec::new()
             }

@@ -53,6 +53,10 @@ impl Trace<'_> {
         }
         match lookup::resolve(self.cluster, target).await? {
             Resolved::Nothing => {
+                if let Some(call) = self.follow_destination(target).await? {
+                    return Ok(vec![call]);
+                }
+
                 self.require_public_name(target).await?;
                 let what = format!("{target} is no Service of the cluster");
                 self.outside(what, target, &Resolved::Nothing).await.map(|()| Vec::new())

@@ -130,3 +130,24 @@ async fn intention_across_namespaces_is_suggested_as_users_write_it() {
     assert_eq!(amended["metadata"], json!({"name": "callers", "namespace": "shop"}));
     assert_eq!(amended["spec"]["sources"], json!([{"name": "web", "action": "allow"}, caller]));
 }
+
+#[tokio::test]
+async fn destination_is_followed_through_its_terminating_gateway() {
+    let mut fixture = Fixture::transparent();
+    let destination = json!({"Addresses": ["db.example.com", "192.0.2.10"], "Port": 5432});
+    fixture.set("/v1/config/service-defaults", json!([{"Name": "billing", "Destination": destination}]));
+    fixture.assert_step("192.0.2.10:5432", "name", Outcome::Warning, "plain text").await;
+
+    fixture.set("/v1/config/terminating-gateway", json!([{"Name": "egress", "Services": [{"Name": "billing"}]}]));
+    fixture.set("/v1/discovery-chain/billing", json!({"Chain": {"Default": true}}));
+    fixture.set("/v1/health/connect/billing", json!([instance(7, "passing")]));
+    for (action, outcome) in [("allow", Outcome::Ok), ("deny", Outcome::Failed)] {
+        fixture.set(MATCH, json!({"billing": [intention("web", "billing", 9, action)]}));
+        for target in ["DB.example.com:5432", "192.0.2.10:5432"] {
+            fixture.assert_step(target, "intention", outcome, "the intention web => billing").await;
+        }
+    }
+
+    fixture.assert_step("db.example.com:22", "name", Outcome::Failed, "only on [5432]").await;
+    fixture.assert_step("192.0.2.10:22", "name", Outcome::Warning, "plain text").await;
+}
