@@ -7,6 +7,11 @@ const agent = "http://127.0.0.1:8500";
 const banner = `/*! Includes, under the MIT License:
  * Preact, Copyright (c) 2015-present Jason Miller
  * dagre and graphlib, Copyright (c) 2012-2014 Chris Pettitt
+ * CodeMirror, Lezer, crelt, find-cluster-break, style-mod and w3c-keyname, Copyright (C) 2016-2024 by Marijn Haverbeke,
+ *   Arun Srinivasan and others
+ * lossless-json, Copyright (c) 2016-2026 Jos de Jong
+ * and under the ISC License:
+ * yaml, Copyright Eemeli Aro
  */`;
 
 export default defineConfig({
@@ -16,6 +21,8 @@ export default defineConfig({
   build: {
     target: "es2022",
     assetsInlineLimit: 0,
+    // In kB. The agent serves one script, so the bundle is not split.
+    chunkSizeWarningLimit: 700,
     modulePreload: { polyfill: false },
     // The names are those that crates/agent/src/http/ui.rs carries.
     rollupOptions: { output: { banner, entryFileNames: "ui.js", assetFileNames: "ui[extname]" } },

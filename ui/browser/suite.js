@@ -12,11 +12,14 @@ import { chromium } from "playwright-core";
 import { aclTests } from "./acl.js";
 import { fixture } from "./fixture.js";
 import { changeTests } from "./changes.js";
+import { editorTests } from "./editor.js";
 import { peerTests } from "./peers.js";
+import { saveTests } from "./saves.js";
 import { signOnTests } from "./sign-on.js";
 import { topologyTests } from "./topology.js";
 import { trafficTests } from "./traffic.js";
 import { triageTests } from "./triage.js";
+import { twinTests } from "./twin.js";
 
 const agent = `http://${process.env.CONSUL_HTTP_ADDR}`;
 const token = process.env.CONSUL_HTTP_TOKEN;
@@ -107,7 +110,7 @@ test("a key is written, and nobody's change is lost", async () => {
   await page.getByRole("button", { name: "Save" }).click();
   await seen("greeting");
   const value = page.getByLabel("Value");
-  assert.equal(await value.inputValue(), "<img src=x onerror=alert(3)>");
+  assert.equal(await value.textContent(), "<img src=x onerror=alert(3)>");
   await value.fill("mine");
   await put("/v1/kv/app/greeting", "theirs");
   await seen("theirs");
@@ -195,6 +198,6 @@ test("a server's view and a node's are there, and a forgotten token shows nothin
   await page.getByText("Permission denied").first().waitFor();
 });
 
-for (const define of [aclTests, topologyTests, triageTests, trafficTests, peerTests, signOnTests, changeTests]) define(fixture(agent, token, () => page));
+for (const define of [aclTests, topologyTests, triageTests, trafficTests, peerTests, signOnTests, changeTests, editorTests, saveTests, twinTests]) define(fixture(agent, token, () => page));
 
 test("nothing that people wrote was run", () => assert.deepEqual(wrong, []));

@@ -78,6 +78,16 @@ test("an ill cluster is an answer, not a refusal", async () => {
   expect((await ask("/v1/operator/autopilot/health")).data).toEqual({ Healthy: false });
 });
 
+test("an error with JSON, an empty 404 outside the store, and a body that is no JSON are failures", async () => {
+  const json = { "Content-Type": "application/json" };
+  for (const response of [reply("[]", 502, json), reply("[]", 429, json), reply("", 404), reply(""), reply("<html>")]) {
+    vi.stubGlobal("fetch", async () => response);
+    await expect(ask("/v1/catalog/services")).rejects.toThrow();
+  }
+  vi.stubGlobal("fetch", async () => reply("", 404));
+  await expect(ask("/v1/kv/a", { method: "PUT" })).rejects.toThrow("404");
+});
+
 test("a name stays one part of a path", () => {
   expect(v1("dc1", ["kv", "a//b?"], { keys: "" })).toBe("/v1/kv/a%2F%2Fb%3F?dc=dc1&keys=");
 });

@@ -1,5 +1,7 @@
 /** The agent's public HTTP API: one request, and answers that are followed by blocking queries. */
 
+import { parseExact } from "./json";
+
 /** What the API refused, in its own words. */
 export class Refused extends Error {
   constructor(
@@ -9,6 +11,9 @@ export class Refused extends Error {
     super(words);
   }
 }
+
+/** A response that is not the API's, such as the login page of a proxy before the agent. */
+export class Malformed extends Error {}
 
 /** Whether it is the token that is wrong or may not: only another one changes that. */
 export const isDenied = (problem: unknown) => problem instanceof Refused && (problem.status === 403 || problem.status === 401);
@@ -42,8 +47,8 @@ export function v1(dc: string, path: string[], parameters: Record<string, string
 const SILENT_MAX = 20000;
 
 /**
- * Asks once. What is not there (404 without a word) is `undefined`. Refusals are plain text; JSON is an answer whatever its
- * status, as autopilot tells of an ill cluster with 429.
+ * Asks once. A key that is not there (404 without a word) is `undefined`. Autopilot tells of an ill cluster with 429 and JSON;
+ * any other status outside 2xx is a failure.
  */
 export async function ask<T>(url: string, request: RequestInit = {}, secret = token(), limit = SILENT_MAX): Promise<Answer<T>> {
   const headers = secret ? { "X-Consul-Token": secret } : undefined;
@@ -55,14 +60,26 @@ export async function ask<T>(url: string, request: RequestInit = {}, secret = to
       throw new Error(request.method ? "The agent did not respond. Check whether the change was applied." : "The agent is unreachable.");
     });
   const is = (name: string, value: string) => response.headers.get(name) === value;
-  const isAnswer = response.ok || (response.status === 404 && text === "") || is("Content-Type", "application/json");
-  if (!isAnswer) throw new Refused(response.status, text.trim() || `The agent returned HTTP ${response.status}.`);
+  const isAbsent = response.status === 404 && text === "";
+  const isIll = response.status === 429 && url.startsWith("/v1/operator/autopilot/health") && is("Content-Type", "application/json");
+  if (isAbsent && (request.method || !url.startsWith("/v1/kv/"))) throw new Malformed("The agent returned HTTP 404.");
+  if (!response.ok && !isAbsent && !isIll) throw new Refused(response.status, text.trim() || `The agent returned HTTP ${response.status}.`);
+  const hasNoBody = isAbsent || (request.method !== undefined && text === "");
   return {
-    data: (text === "" ? undefined : JSON.parse(text)) as T,
+    data: (hasNoBody ? undefined : parse(url, text)) as T,
     index: response.headers.get("X-Consul-Index") ?? undefined,
     filtered: is("X-Consul-Results-Filtered-By-ACLs", "true"),
     stranger: !secret && is("X-Consul-Default-ACL-Policy", "deny"),
   };
+}
+
+function parse(url: string, body: string): unknown {
+  try {
+    // Keys and ACL objects are written back, so their numbers must not be rounded.
+    return /^\/v1\/(kv|acl)\//.test(url) ? parseExact(body) : JSON.parse(body);
+  } catch {
+    throw new Malformed("The agent's response is not JSON.");
+  }
 }
 
 export const put = <T>(url: string, body?: BodyInit) => ask<T>(url, { method: "PUT", body });
@@ -109,7 +126,7 @@ export async function follow<T>(url: string, follower: Follower<T>, signal: Abor
       await pause(index ? PAUSE : POLL, signal);
     } catch (problem) {
       if (signal.aborted) return;
-      follower.failed(problem instanceof Refused ? problem : new Error("The agent is unreachable. Retrying."));
+      follower.failed(problem instanceof Refused || problem instanceof Malformed ? problem : new Error("The agent is unreachable. Retrying."));
       if (isDenied(problem)) return;
       index = undefined;
       await pause(retry, signal);

@@ -3,7 +3,7 @@
 import { useEffect, useState } from "preact/hooks";
 import { AclPage } from "./acl/page";
 import { SignOnButtons, signOff } from "./acl/sign-on";
-import { ask, isDenied, Refused, setToken, token, v1 } from "./api";
+import { ask, isDenied, Malformed, Refused, setToken, token, v1 } from "./api";
 import { forgetAnswers, useAnswer } from "./hooks";
 import { ASK_TOKEN, Dialog, go, Link, Problem, useDoing } from "./parts";
 import { type Place, place, type View } from "./route";
@@ -91,6 +91,7 @@ export function App() {
       </header>
       <Standstill key={visit} dc={dc} />
       <main key={JSON.stringify([visit, dc, view])}>
+        <Problem of={problem} about="the datacenters" />
         <Shown dc={dc} view={view} />
       </main>
     </>
@@ -100,7 +101,8 @@ export function App() {
 /** Views wait for news, and there are none without a leader: what they show would look as if all were well. */
 function Standstill({ dc }: { dc: string }) {
   const { data, problem } = useAnswer<string>(v1(dc, ["status", "leader"]));
-  const reason = problem ? !(problem instanceof Refused) && "the agent is unreachable" : data === "" && "the cluster has no leader";
+  const hasResponded = problem instanceof Refused || problem instanceof Malformed;
+  const reason = problem ? (hasResponded ? "the leader is unknown" : "the agent is unreachable") : data === "" && "the cluster has no leader";
   return reason ? (
     <p class="standstill" role="status">
       Data may be stale: {reason}.

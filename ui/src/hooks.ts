@@ -1,7 +1,7 @@
 /** What views are made with: answers that stay up to date, and where one is. */
 
 import { useEffect, useState } from "preact/hooks";
-import { type Answer, ask, follow, v1 } from "./api";
+import { type Answer, ask, follow, isDenied, v1 } from "./api";
 import { setQueryParameter } from "./query-string";
 import type { CatalogInstance } from "./types";
 
@@ -21,6 +21,7 @@ export const forgetAnswers = () => kept.clear();
 
 export interface Followed<T> {
   answer?: Answer<T>;
+  /** Undefined after a failure, so that an old status does not pass for the current one. `answer` remains. */
   data?: T;
   problem?: Error;
   /** Asks at once, for who has just changed it: news come up to half a second later. */
@@ -40,7 +41,10 @@ export function useAnswer<T>(url: string | undefined): Followed<T> {
     let stop: AbortController | undefined;
     const follower = {
       answered,
-      failed: (problem: Error) => tell((before) => ({ url, answer: before.url === url ? before.answer : undefined, problem })),
+      failed: (problem: Error) => {
+        kept.delete(url);
+        tell((before) => ({ url, answer: before.url === url ? before.answer : undefined, problem }));
+      },
     };
     const look = () => {
       stop?.abort();
@@ -60,7 +64,8 @@ export function useAnswer<T>(url: string | undefined): Followed<T> {
   const refresh = async () => {
     if (url) answered(await ask<T>(url));
   };
-  return { answer, data: answer?.data, problem: isOfThis ? heard.problem : undefined, refresh };
+  const problem = isOfThis ? heard.problem : undefined;
+  return { answer, data: problem ? undefined : answer?.data, problem, refresh };
 }
 
 /** Questions of single rows at once; the rest of a browser's six connections is for what waits. */
@@ -79,30 +84,42 @@ async function inTurn<T>(work: () => Promise<T>): Promise<T> {
   }
 }
 
-/** The answer of one moment, asked for again when `stamp` changes. Rows are without it until it comes, or if it does not. */
-export function useOnce<T>(url: string, stamp: unknown): T | undefined {
-  const [heard, tell] = useState<{ url?: string; data?: T }>({});
+const RETRY_MILLISECONDS = 5000;
+
+/** The answer of one moment, asked for again when `stamp` changes, and some seconds after a failure. */
+export function useOnce<T>(url: string, stamp: unknown): { data?: T; problem?: Error } {
+  const [heard, tell] = useState<{ url?: string; data?: T; problem?: Error }>({});
+  const [attempt, setAttempt] = useState(0);
   useEffect(() => {
     const stop = new AbortController();
     const { signal } = stop;
+    let retry: ReturnType<typeof setTimeout> | undefined;
     inTurn(async () => (signal.aborted ? undefined : ask<T>(url, { signal }))).then(
       (answer) => {
         if (!answer || signal.aborted) return;
         keep(url, answer);
         tell({ url, data: answer.data });
       },
-      () => undefined, // The view's own question says what is wrong.
+      (problem: Error) => {
+        if (signal.aborted) return;
+        kept.delete(url);
+        tell({ url, problem });
+        if (!isDenied(problem)) retry = setTimeout(() => setAttempt(attempt + 1), RETRY_MILLISECONDS);
+      },
     );
-    return () => stop.abort();
-  }, [url, stamp]);
-  return heard.url === url ? heard.data : (kept.get(url)?.data as T | undefined);
+    return () => {
+      stop.abort();
+      clearTimeout(retry);
+    };
+  }, [url, stamp, attempt]);
+  return heard.url === url ? heard : { data: kept.get(url)?.data as T | undefined };
 }
 
-/** The node that leads the servers. */
-export function useLeader(dc: string): string | undefined {
+/** The node that leads the servers. The frame reports a failure to read the leader's address. */
+export function useLeader(dc: string): { leader?: string; problem?: Error } {
   const leader = useAnswer<string>(v1(dc, ["status", "leader"])).data;
-  const servers = useOnce<CatalogInstance[]>(v1(dc, ["catalog", "service", "consul"]), leader);
-  return servers?.find((server) => `${server.ServiceAddress || server.Address}:${server.ServicePort}` === leader)?.Node;
+  const { data: servers, problem } = useOnce<CatalogInstance[]>(v1(dc, ["catalog", "service", "consul"]), leader);
+  return { leader: servers?.find((server) => `${server.ServiceAddress || server.Address}:${server.ServicePort}` === leader)?.Node, problem };
 }
 
 /** What people began to write, by where; it is there again when they come back to it. */

@@ -77,12 +77,12 @@ const TokenButton = () => (
   </button>
 );
 
-/** What went wrong, in the API's own words. */
-export function Problem({ of }: { of: Error | undefined }) {
+/** What went wrong, in the API's own words. `about` names the part of a page that is missing. */
+export function Problem({ of, about }: { of: Error | undefined; about?: string }) {
   if (!of) return null;
   return (
     <div class="notice problem" role="alert">
-      <p>{of.message}</p>
+      <p>{about ? `Failed to load ${about}: ${of.message}` : of.message}</p>
       {isDenied(of) && <TokenButton />}
     </div>
   );
@@ -90,7 +90,8 @@ export function Problem({ of }: { of: Error | undefined }) {
 
 /** What stands in the place of rows: none yet, none at all, or none that this token may read. */
 export function Nothing({ answer, problem, children }: { answer: Answer<unknown> | undefined; problem: Error | undefined; children: ComponentChildren }) {
-  if (!answer) return problem ? null : <p class="nothing">Loading…</p>;
+  if (problem) return null;
+  if (!answer) return <p class="nothing">Loading…</p>;
   return (
     <div class="nothing">
       <p>{children}</p>
@@ -229,6 +230,9 @@ export function useDoing(): { problem?: Error; isBusy: boolean; run: (work: () =
 export function Delete({ label, question, work }: { label: string; question: ComponentChildren; work: () => Promise<unknown> }) {
   const [isOpen, open] = useState(false);
   const { problem, isBusy, run } = useDoing();
+  // The user confirms the deletion of what the page showed when the question opened, not of a later version.
+  const confirmed = useRef(work);
+  if (!isOpen) confirmed.current = work;
   return (
     <>
       <button type="button" class="danger" onClick={() => open(true)}>
@@ -242,7 +246,7 @@ export function Delete({ label, question, work }: { label: string; question: Com
             <button type="button" onClick={() => open(false)}>
               Cancel
             </button>
-            <button type="button" class="danger" disabled={isBusy} onClick={() => run(work)}>
+            <button type="button" class="danger" disabled={isBusy} onClick={() => run(confirmed.current)}>
               {label}
             </button>
           </div>

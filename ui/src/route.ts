@@ -27,7 +27,8 @@ export interface Place {
   view: View;
 }
 
-const encode = (path: string) => path.split("/").map(encodeURIComponent).join("/");
+/** A browser resolves `.` and `..` between slashes, which would lead to another key. */
+const encode = (path: string) => (/(^|\/)\.\.?(\/|$)/.test(path) ? encodeURIComponent(path) : path.split("/").map(encodeURIComponent).join("/"));
 
 /** The address of a view, relative to where the UI lies. */
 export function address({ dc, view }: Place): string {

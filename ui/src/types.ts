@@ -41,6 +41,14 @@ export interface CatalogInstance {
   ServiceProxy?: Proxy | null;
 }
 
+/** A row of `internal/ui/services`. */
+export interface ServiceSummary {
+  Name: string;
+  Kind?: string;
+  /** The node of each instance that the token can read. */
+  Nodes: string[] | null;
+}
+
 export interface Node {
   Node: string;
   Address: string;
@@ -79,7 +87,7 @@ export interface Entry {
   Key: string;
   /** In base64; null for nothing. */
   Value: string | null;
-  Flags: number;
+  Flags: number | bigint;
   ModifyIndex: number;
   Session?: string;
 }

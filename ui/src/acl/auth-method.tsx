@@ -4,6 +4,8 @@ import { useState } from "preact/hooks";
 import { v1 } from "../api";
 import { CodeField, SelectField, TextField } from "../forms/fields";
 import { useOnce } from "../hooks";
+import { parseExact, stringifyExact } from "../json";
+import { Problem } from "../parts";
 import type { AclResource, FieldsProps } from "./resource";
 
 const TYPES = { kubernetes: "Kubernetes", jwt: "JWT", oidc: "OIDC" };
@@ -49,7 +51,7 @@ export const authMethods: AclResource<AuthMethod> = {
 
 function parseConfig(json: string): unknown {
   try {
-    return JSON.parse(json);
+    return parseExact(json);
   } catch (error) {
     throw new Error(`The configuration is not valid JSON: ${(error as Error).message}`);
   }
@@ -69,9 +71,9 @@ function AuthMethodFields({ dc, value, isNew, onChange }: FieldsProps<AuthMethod
       {isConfigRevealed ? (
         <CodeField
           label="Configuration (JSON)"
-          required
+          format="json"
           placeholder={JSON.stringify(EXAMPLE_CONFIGS[value.Type ?? "kubernetes"], null, 2)}
-          value={value.configJson ?? JSON.stringify(value.Config, null, 2)}
+          value={value.configJson ?? stringifyExact(value.Config, 2)}
           onChange={(configJson) => onChange({ configJson })}
         />
       ) : (
@@ -88,10 +90,11 @@ function AuthMethodFields({ dc, value, isNew, onChange }: FieldsProps<AuthMethod
 }
 
 function BindingRules({ dc, method }: { dc: string; method: string }) {
-  const rules = useOnce<BindingRule[]>(v1(dc, ["acl", "binding-rules"], { authmethod: method }), undefined);
+  const { data: rules, problem } = useOnce<BindingRule[]>(v1(dc, ["acl", "binding-rules"], { authmethod: method }), undefined);
   return (
     <section>
       <h2>Binding rules</h2>
+      <Problem of={problem} />
       <ul class="plain">
         {rules?.map((rule) => (
           <li key={rule.ID}>

@@ -3,13 +3,16 @@
  *
  * The API replaces the complete object on update and has no check-and-set. The editor therefore records only the changed
  * fields and applies them to a fresh read, which preserves fields that the form does not show and concurrent changes to others.
+ * A concurrent change to an edited field fails the save.
  */
 
 import { useState } from "preact/hooks";
 import { ask, put, remove, v1 } from "../api";
 import { useAnswer } from "../hooks";
+import { stringifyExact } from "../json";
 import { Delete, go, Link, Nothing, useDoing } from "../parts";
 import { AclError } from "./error";
+import { merge } from "./merge";
 import type { AclResource } from "./resource";
 
 /** Without `id`, the editor creates an object. */
@@ -17,23 +20,42 @@ export function AclEditor<T>({ dc, resource, id }: { dc: string; resource: AclRe
   const { kind, endpoint, noun, Fields } = resource;
   const isNew = id === undefined;
   const url = v1(dc, isNew ? ["acl", endpoint] : ["acl", endpoint, id]);
-  const { answer, data: stored, problem: readError } = useAnswer<T>(isNew ? undefined : url);
-  const [changes, setChanges] = useState<Partial<T>>({});
+  const { answer, problem: readError, refresh } = useAnswer<T>(isNew ? undefined : url);
+  const stored = answer?.data;
+  // From the first edit on, the form shows the version that the user began with.
+  const [draft, setDraft] = useState<{ seen: Partial<T>; changes: Partial<T> }>();
+  // Some fields hold unparsed input, so discarding remounts them.
+  const [discards, setDiscards] = useState(0);
+  const seen = draft?.seen ?? stored ?? resource.defaults;
+  const edited = { ...seen, ...draft?.changes };
   const { problem: writeError, isBusy, run } = useDoing();
   const showList = () => go({ dc, view: { name: "acls", kind } });
 
-  const save = async () => {
-    const current = isNew ? resource.defaults : (await ask<T | undefined>(url)).data;
+  const toRequest = (object: Partial<T>): Record<string, unknown> => resource.toRequest?.(object) ?? object;
+  const update = async () => {
+    const request = toRequest(edited);
+    const { data: current } = await ask<T | null>(url);
     if (!current) throw new Error(`Failed to save the ${noun}: it has been deleted.`);
-    const edited: Partial<T> = { ...current, ...changes };
-    const { data: saved } = await put<T>(url, JSON.stringify(resource.toRequest?.(edited) ?? edited));
+
+    const { merged, isChanged, conflicts } = merge(toRequest(seen), request, toRequest(current));
+    if (conflicts.length > 0) throw new Error(`Failed to save the ${noun}: another client modified ${conflicts.join(" and ")}. Discard your changes to see the current version.`);
+    if (isChanged) await put(url, stringifyExact(merged));
+    showList();
+  };
+  const create = async () => {
+    const { data: saved } = await put<T>(url, stringifyExact(toRequest(edited)));
     // The next step after creating a token is to copy its secret.
-    if (isNew && kind === "tokens") go({ dc, view: { name: "acl", kind, id: resource.id(saved) } });
+    if (kind === "tokens") go({ dc, view: { name: "acl", kind, id: resource.id(saved) } });
     else showList();
+  };
+  const discard = async () => {
+    await refresh();
+    setDraft(undefined);
+    setDiscards(discards + 1);
   };
   const submit = (event: Event) => {
     event.preventDefault();
-    void run(save);
+    void run(isNew ? create : update);
   };
 
   return (
@@ -45,16 +67,22 @@ export function AclEditor<T>({ dc, resource, id }: { dc: string; resource: AclRe
       {isNew || stored ? (
         <form class="editor" onSubmit={submit}>
           <Fields
+            key={discards}
             dc={dc}
             isNew={isNew}
-            value={{ ...(stored ?? resource.defaults), ...changes }}
-            onChange={(changed) => setChanges((previous) => ({ ...previous, ...changed }))}
+            value={edited}
+            onChange={(changed) => setDraft((previous) => ({ seen, changes: { ...previous?.changes, ...changed } }))}
           />
           <AclError error={writeError} permission="acl:write" />
           <div class="buttons">
             <button class="main" disabled={isBusy}>
               Save
             </button>
+            {stored && draft && (
+              <button type="button" disabled={isBusy} onClick={() => run(discard)}>
+                Discard changes
+              </button>
+            )}
             <Link dc={dc} to={{ name: "acls", kind }} class="button">
               Cancel
             </Link>

@@ -3,7 +3,7 @@
 import { v1 } from "../api";
 import { CheckboxField } from "../forms/fields";
 import { useOnce } from "../hooks";
-import { Chips } from "../parts";
+import { Chips, Problem } from "../parts";
 import type { FieldsProps } from "./resource";
 
 export interface AclLink {
@@ -73,13 +73,15 @@ interface LinkPickerProps {
 }
 
 export function LinkPicker({ dc, kind, legend, value: linked = [], onChange }: LinkPickerProps) {
-  const available = useOnce<AclLink[]>(v1(dc, ["acl", kind]), undefined) ?? linked;
+  const { data, problem } = useOnce<AclLink[]>(v1(dc, ["acl", kind]), undefined);
+  const available = data ?? linked;
   const toggle = ({ ID, Name }: AclLink, isLinked: boolean) =>
     onChange(isLinked ? [...linked, { ID, Name }] : linked.filter((link) => link.ID !== ID));
   return (
     <fieldset class="picker">
       <legend>{legend}</legend>
-      {available.length === 0 && <span class="aside">None available.</span>}
+      <Problem of={problem} about={`the ${kind}`} />
+      {data?.length === 0 && <span class="aside">None available.</span>}
       {[...available]
         .sort((a, b) => a.Name.localeCompare(b.Name))
         .map((option) => (

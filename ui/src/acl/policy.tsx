@@ -26,7 +26,7 @@ export const policies: AclResource<Policy> = {
     <>
       <TextField label="Name" required value={value.Name} onChange={(Name) => onChange({ Name })} />
       <TextField label="Description" value={value.Description} onChange={(Description) => onChange({ Description })} />
-      <CodeField label="Rules (HCL or JSON)" placeholder={EXAMPLE_RULES} value={value.Rules} onChange={(Rules) => onChange({ Rules })} />
+      <CodeField label="Rules (HCL or JSON)" format={value.Rules?.trimStart().startsWith("{") ? "json" : "text"} placeholder={EXAMPLE_RULES} value={value.Rules} onChange={(Rules) => onChange({ Rules })} />
       <ListField label="Datacenters" placeholder="All; or a list such as dc1, dc2" value={value.Datacenters} onChange={(Datacenters) => onChange({ Datacenters })} />
     </>
   ),

@@ -34,6 +34,6 @@ export interface AclResource<T> {
   /** The secondary text and the badges of a list row. */
   summary: (object: T) => { detail?: string; badges: string[] };
   /** Converts the edited object to a request body. Throws if the input is invalid. */
-  toRequest?: (object: Partial<T>) => unknown;
+  toRequest?: (object: Partial<T>) => Record<string, unknown>;
   Fields: ComponentType<FieldsProps<T>>;
 }

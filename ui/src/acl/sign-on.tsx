@@ -2,7 +2,7 @@
 
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { ask, setToken, token } from "../api";
+import { ask, Refused, setToken, token } from "../api";
 import { Problem, useDoing } from "../parts";
 
 interface Method {
@@ -59,14 +59,18 @@ export function signOff(): void {
 
 export function SignOnButtons(): JSX.Element | null {
   const [methods, setMethods] = useState<Method[]>([]);
+  const [listError, setListError] = useState<Error>();
   const { problem, isBusy, run } = useDoing();
   useEffect(() => {
     ask<Method[] | undefined>("/v1/internal/ui/oidc-auth-methods", {}, "").then(
       ({ data }) => setMethods(data ?? []),
-      // Servers without ACLs, or of an earlier release.
-      () => undefined,
+      (error: Error) => {
+        // Servers without ACLs, or of an earlier release, reject the request.
+        if (!(error instanceof Refused && error.status < 500)) setListError(error);
+      },
     );
   }, []);
+  if (listError) return <p class="warning">Single sign-on is unavailable: {listError.message}</p>;
   if (methods.length === 0) return null;
   return (
     <>

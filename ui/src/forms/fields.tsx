@@ -1,6 +1,8 @@
 /** Labelled form controls. */
 
-import { useState } from "preact/hooks";
+import { useRef, useState } from "preact/hooks";
+import { CodeEditor } from "../editor/code-editor";
+import type { Format } from "../editor/format";
 
 interface FieldProps<T> {
   label: string;
@@ -15,6 +17,11 @@ interface TextProps {
 }
 
 export function TextField({ label, value, onChange, ...input }: FieldProps<string> & TextProps) {
+  // An <input> would drop the line breaks.
+  const isMultiline = useRef(false);
+  isMultiline.current ||= /[\r\n]/.test(value ?? "");
+  if (isMultiline.current) return <CodeField label={label} value={value} onChange={onChange} readOnly={input.readOnly} />;
+
   return (
     <label>
       {label}
@@ -23,12 +30,12 @@ export function TextField({ label, value, onChange, ...input }: FieldProps<strin
   );
 }
 
-export function CodeField({ label, value, onChange, ...input }: FieldProps<string> & TextProps) {
+export function CodeField({ value = "", format = "text", ...editor }: FieldProps<string> & Omit<TextProps, "required"> & { format?: Format }) {
   return (
-    <label>
-      {label}
-      <textarea spellcheck={false} rows={10} value={value ?? ""} onInput={(event) => onChange(event.currentTarget.value)} {...input} />
-    </label>
+    <div>
+      <div class="field-head">{editor.label}</div>
+      <CodeEditor value={value} format={format} {...editor} />
+    </div>
   );
 }
 

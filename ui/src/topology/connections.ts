@@ -12,6 +12,10 @@ export type Decision = "allowed" | "audited" | "denied" | "l7" | "ports" | "unkn
 interface Neighbor {
   name: string;
   dc: string;
+  /** Set for a service of a peered cluster. */
+  peer?: string;
+  /** The token may not read its routing, so another service may receive the calls. */
+  isUnresolved?: boolean;
   /** Why the service is part of the topology. */
   origin: string;
 }
@@ -46,6 +50,8 @@ interface Inputs {
   dc: string;
   service: string;
   intentions: Intention[];
+  /** The intentions whose source is at a peer. */
+  peered: Intention[];
   downstreamProxies: string[];
   signal: AbortSignal;
 }
@@ -63,9 +69,25 @@ export async function loadConnections(inputs: Inputs): Promise<Connections> {
     ...intentions.filter((it) => it.SourceName === service).flatMap((it) => byIntention(it.DestinationName)),
   ]);
   return {
-    downstreams: await mapLimited(downstreams, async (from) => ({ ...from, decision: await decide(inputs, dc, from.name, service) })),
-    upstreams: await mapLimited(upstreams, async (to) => ({ ...to, decision: await decide(inputs, to.dc, service, to.name) })),
+    downstreams: [
+      ...peerDownstreams(inputs),
+      ...(await mapLimited(downstreams, async (from) => ({ ...from, decision: await decide(inputs, dc, from.name, service) }))),
+    ],
+    upstreams: await mapLimited(upstreams, async (to) => ({ ...to, decision: to.isUnresolved ? "unknown" : await decide(inputs, to.dc, service, to.name) })),
   };
+}
+
+/** The check endpoint knows no peers, so each intention's own action is shown. */
+function peerDownstreams({ dc, service, peered }: Inputs): Connection[] {
+  const connections = new Map<string, Connection>();
+  // An intention that names the destination replaces one with a wildcard.
+  for (const destination of ["*", service]) {
+    for (const { SourceName, SourcePeer, Action, Permissions, Ports } of peered.filter((intention) => intention.DestinationName === destination)) {
+      const decision = Ports?.length ? "ports" : Permissions?.length ? "l7" : Action === "allow" ? "allowed" : "denied";
+      connections.set(JSON.stringify([SourcePeer, SourceName]), { name: SourceName, dc, peer: SourcePeer, origin: "from an intention", decision });
+    }
+  }
+  return [...connections.values()];
 }
 
 const serviceUpstreams = (proxy: CatalogInstance): Upstream[] =>
@@ -94,7 +116,7 @@ async function declaredUpstreams({ dc, service, signal }: Inputs): Promise<Neigh
         origin: Service === upstream.name ? upstream.origin : `routed from ${upstream.name}`,
       }));
     } catch (error) {
-      if (isDenied(error)) return [upstream];
+      if (isDenied(error)) return [{ ...upstream, isUnresolved: true }];
       throw error;
     }
   });

@@ -39,8 +39,12 @@ export function TopologyPage({ dc, service }: { dc: string; service: string }) {
   );
 }
 
-const displayName = ({ name }: Connection) => (name === "*" ? "All other services" : name);
-const nodeId = (side: string, { dc, name }: Connection) => JSON.stringify([side, dc, name]);
+function displayName({ name, peer }: Connection): string {
+  if (peer) return `${name === "*" ? "All services" : name} of peer ${peer}`;
+  return name === "*" ? "All other services" : name;
+}
+
+const nodeId = (side: string, { dc, peer, name }: Connection) => JSON.stringify([side, dc, peer, name]);
 
 function ConnectionGraph({ dc, service, connections }: { dc: string; service: string; connections: Connections }) {
   const { downstreams, upstreams } = connections;
@@ -48,7 +52,7 @@ function ConnectionGraph({ dc, service, connections }: { dc: string; service: st
     id: nodeId(side, connection),
     content: (
       <>
-        {connection.name === "*" ? (
+        {connection.name === "*" || connection.peer ? (
           <b>{displayName(connection)}</b>
         ) : (
           <Link dc={connection.dc} to={{ name: "topology", service: connection.name }}>

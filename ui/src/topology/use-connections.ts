@@ -21,16 +21,17 @@ export function useConnections(dc: string, service: string): { connections?: Con
     const controller = new AbortController();
     const { signal } = controller;
     const local = intentions.data.filter((intention) => !intention.SourcePeer);
-    const inputs = { dc, service, intentions: local, downstreamProxies: Object.keys(proxies.data), signal };
+    const peered = intentions.data.filter((intention) => intention.SourcePeer);
+    const inputs = { dc, service, intentions: local, peered, downstreamProxies: Object.keys(proxies.data), signal };
     let timer: ReturnType<typeof setTimeout> | undefined;
     const load = async () => {
       if (!document.hidden) {
         const result = await loadConnections(inputs).then(
-          (connections) => ({ connections, error: undefined }),
+          (connections) => ({ connections }),
           (error: Error) => ({ error }),
         );
         if (signal.aborted) return;
-        setState((previous) => ({ ...previous, ...result }));
+        setState(result);
       }
       timer = setTimeout(load, REFRESH_MS);
     };
@@ -41,9 +42,10 @@ export function useConnections(dc: string, service: string): { connections?: Con
     };
   }, [dc, service, intentions.data, proxyNames]);
 
+  const error = intentions.problem ?? proxies.problem ?? state.error;
   return {
-    connections: state.connections,
-    error: intentions.problem ?? proxies.problem ?? state.error,
+    connections: error ? undefined : state.connections,
+    error,
     isFiltered: [intentions.answer, proxies.answer].some((answer) => answer?.filtered || answer?.stranger),
   };
 }

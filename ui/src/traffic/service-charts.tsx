@@ -1,5 +1,6 @@
 /** The charts of a service's last 15 minutes. */
 
+import { Problem } from "../parts";
 import { address } from "../route";
 import { type Point, type Row, useTraffic } from "./api";
 import { Chart } from "./chart";
@@ -15,6 +16,7 @@ export function ServiceCharts({ dc, service }: { dc: string; service: string }) 
   const outbound = useTraffic<Row>(dc, isClient ? { ...SERIES, by: "source-service", from: service } : undefined);
   const { table, error } = isClient ? outbound : inbound;
   const [row] = table?.Rows ?? [];
+  if (error) return <Problem of={error} about="the charts" />;
   if (!table || !row) return null;
   return (
     <section>
@@ -24,7 +26,6 @@ export function ServiceCharts({ dc, service }: { dc: string; service: string }) 
           Show on the map
         </a>
       </h2>
-      {error && <p class="warning">The charts are not up to date: {error.message}</p>}
       <Gaps table={table} />
       <Charts row={row} stepSeconds={table.StepSeconds} />
     </section>

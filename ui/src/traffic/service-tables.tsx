@@ -1,6 +1,6 @@
 /** The callers and the destinations of a service in the last 15 minutes. */
 
-import { Link } from "../parts";
+import { Link, Problem } from "../parts";
 import { type Edge, useTraffic } from "./api";
 import { Flags } from "./edge-row";
 import { latency, plural } from "./format";
@@ -18,10 +18,11 @@ interface Props {
 }
 
 export function ServiceTables({ dc, service }: { dc: string; service: string }) {
-  const { table } = useTraffic<Edge>(dc, { window: "15m", service });
+  const { table, error } = useTraffic<Edge>(dc, { window: "15m", service });
   const edgesWith = (end: Props["peer"]): Edge[] => table?.Rows.filter((edge) => edge[end].Service === service.toLowerCase()) ?? [];
   return (
     <>
+      <Problem of={error} about="the calls" />
       <AvoidedInstances table={table} />
       <Calls dc={dc} title="Inbound calls" peer="Source" edges={edgesWith("Destination")} />
       <Calls dc={dc} title="Outbound calls" peer="Destination" edges={edgesWith("Source")} />

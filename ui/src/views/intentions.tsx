@@ -1,10 +1,13 @@
 import { useState } from "preact/hooks";
-import { put, remove, v1 } from "../api";
+import { ask, v1 } from "../api";
+import { TextField } from "../forms/fields";
 import { useAnswer, useOnce, useSearch } from "../hooks";
 import { grant, parsePorts } from "../intention-ports";
+import { createIntention, deleteIntention, type IntentionFields, updateIntention } from "../intention-writes";
 import { isMisspelt, meshName } from "../namespaces";
 import { Delete, Dialog, Filtered, Nothing, Problem, Rows, Search, useDoing } from "../parts";
 import { AUDIT_SOURCE } from "../traffic/api";
+import type { IntentionsEntry } from "../traffic/manifest";
 import type { Intention } from "../types";
 import { L7Permissions } from "./l7-permissions";
 
@@ -15,13 +18,17 @@ export function verdict(intention: Pick<Intention, "Action" | "Permissions" | "P
   return intention.Action === "allow" ? <span class="verdict passing">allowed</span> : <span class="verdict critical">denied</span>;
 }
 
+/** The servers store the JWT that a permission requires as a condition on this header. */
+const JWT_HEADER = "x-lictor-jwt";
+
 const shownName = (name: string) => (name === "*" ? "all services" : name);
 
 export function Intentions({ dc }: { dc: string }) {
   const [words, search] = useSearch();
   const [open, show] = useState<Intention | "new" | undefined>();
   const { answer, data, problem } = useAnswer<Intention[]>(v1(dc, ["connect", "intentions"]));
-  const services = Object.keys(useOnce<Record<string, string[]>>(v1(dc, ["catalog", "services"]), open) ?? {});
+  const catalog = useOnce<Record<string, string[]>>(v1(dc, ["catalog", "services"]), open);
+  const services = Object.keys(catalog.data ?? {});
   const wanted = words.toLowerCase();
   const shown = (data ?? []).filter((intention) =>
     [intention.SourceName, intention.DestinationName, intention.Description ?? ""].some((text) => text.toLowerCase().includes(wanted)),
@@ -37,6 +44,7 @@ export function Intentions({ dc }: { dc: string }) {
       </header>
       <p class="aside">Intentions allow or deny connections between services. They are listed by precedence: the first match applies.</p>
       <Problem of={problem} />
+      <Problem of={problem ? undefined : catalog.problem} about="the services" />
       {shown.length === 0 ? (
         <Nothing answer={answer} problem={problem}>
           {data?.length ? "No intention matches the search." : "No intentions exist."}
@@ -72,17 +80,23 @@ function Form({ dc, services, of, close }: { dc: string; services: string[]; of:
   const [description, describe] = useState(of?.Description ?? "");
   const { problem, isBusy, run } = useDoing();
   const stored = (name: string): string => (of ? name : meshName(name, services).name);
-  const exact = v1(dc, ["connect", "intentions", "exact"], { source: stored(source), destination: stored(destination) });
-  const entries = useOnce<{ Name: string; Meta?: Record<string, string> }[]>(v1(dc, ["config", "service-intentions"]), undefined);
-  const owner = entries?.find((entry) => entry.Name === stored(destination))?.Meta?.["lictor.dev/owner"];
+  const entries = useOnce<IntentionsEntry[]>(v1(dc, ["config", "service-intentions"]), undefined);
+  const entry = entries.data?.find(({ Name }) => Name.toLowerCase() === stored(destination).toLowerCase());
+  const owner = entry?.Meta?.["lictor.dev/owner"];
+  const skipsJwt = !of && action !== "deny" && JSON.stringify(entry?.Sources ?? []).includes(`"Name":"${JWT_HEADER}"`);
   const warning = (name: string): string | undefined =>
     of && isMisspelt(name, services) ? `No service is named ${name}. Delete this intention, and create it with the mesh name.` : meshName(name, services).warning;
+  // Only a name with a dot is translated. Without the catalog it would be stored as it is, and match no call.
+  const resolve = async (name: string): Promise<string> =>
+    services.length > 0 || !name.includes(".") ? stored(name) : meshName(name, Object.keys((await ask<object>(v1(dc, ["catalog", "services"]))).data)).name;
   const save = (event: Event) => {
     event.preventDefault();
     void run(async () => {
       if (action === "l7" && permissions.length === 0) throw new Error("An L7 intention needs at least one permission.");
-      const decision = action === "deny" ? { Action: action } : grant(action === "l7" ? permissions : undefined, parsePorts(ports));
-      await put(exact, JSON.stringify({ SourceType: "consul", ...decision, Description: description, Meta: of?.Meta ?? undefined }));
+      const decision: IntentionFields = action === "deny" ? { Action: action } : grant(action === "l7" ? permissions : undefined, parsePorts(ports));
+      const fields = { ...decision, Description: description };
+      if (of) await updateIntention(dc, of, fields);
+      else await createIntention(dc, { SourceName: await resolve(source), DestinationName: await resolve(destination) }, fields);
       close();
     });
   };
@@ -99,6 +113,8 @@ function Form({ dc, services, of, close }: { dc: string; services: string[]; of:
         {service("Destination", destination, to)}
         {[...new Set([source, destination])].map((name) => warning(name) && <p key={name} class="warning">{warning(name)}</p>)}
         {owner && <p class="warning">The operator manages these intentions for {owner}, and undoes a change within seconds. Change that resource instead.</p>}
+        {skipsJwt && <p class="warning">This source will need no JWT, although others of {stored(destination)} do. To require one, add it to the service-intentions config entry instead.</p>}
+        <Problem of={entries.problem} about="the destination's other intentions" />
         <datalist id="services">
           {["*", ...services].map((name) => (
             <option key={name} value={name} />
@@ -118,10 +134,7 @@ function Form({ dc, services, of, close }: { dc: string; services: string[]; of:
           </label>
         )}
         {action === "l7" && <L7Permissions value={permissions} onChange={setPermissions} />}
-        <label>
-          Description
-          <input value={description} onInput={(event) => describe(event.currentTarget.value)} />
-        </label>
+        <TextField label="Description" value={description} onChange={describe} />
         <Problem of={problem} />
         <div class="buttons">
           <button class="main" disabled={isBusy}>
@@ -135,7 +148,7 @@ function Form({ dc, services, of, close }: { dc: string; services: string[]; of:
               label="Delete"
               question={`Delete the intention from ${shownName(source)} to ${shownName(destination)}? A wildcard intention or the default policy will apply instead.`}
               work={async () => {
-                await remove(exact);
+                await deleteIntention(dc, of);
                 close();
               }}
             />

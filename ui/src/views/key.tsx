@@ -1,4 +1,5 @@
 import { put, remove, v1 } from "../api";
+import { ValueEditor } from "../editor/value-editor";
 import { useAnswer, useDraft } from "../hooks";
 import { Delete, go, Nothing, Problem, useDoing } from "../parts";
 import type { Entry } from "../types";
@@ -9,8 +10,9 @@ import { LockWarning } from "./lock-warning";
 const CHANGED = "Failed to save: another client modified this key.";
 
 export function KeyPage({ dc, name }: { dc: string; name: string }) {
-  const { answer, data, problem, refresh } = useAnswer<Entry[]>(v1(dc, ["kv", name]));
-  const entry = data?.[0];
+  const { answer, problem, refresh } = useAnswer<Entry[] | undefined>(v1(dc, ["kv", name]));
+  // The editor stays open after a failed read. Check-and-set protects its save.
+  const entry = answer?.data?.[0];
   return (
     <>
       <Path dc={dc} path={name} />
@@ -76,6 +78,7 @@ function Editor({ dc, latest, refresh, text: there }: Shown & { text: Text }) {
   const save = () =>
     run(async () => {
       if (!draft || isBehind) return;
+      if (draft.words === there.words) return write(undefined);
       const body = draft.words.replaceAll("\n", there.lineEnd);
       const parameters = { cas: String(draft.from.ModifyIndex), flags: String(draft.from.Flags) };
       const isSaved = await put<boolean>(v1(dc, ["kv", latest.Key], parameters), body);
@@ -85,15 +88,9 @@ function Editor({ dc, latest, refresh, text: there }: Shown & { text: Text }) {
     });
   return (
     <>
-      <textarea
-        aria-label="Value"
-        spellcheck={false}
-        readOnly={isBusy}
-        rows={Math.min(30, Math.max(6, there.words.split("\n").length + 1))}
-        value={draft?.words ?? there.words}
-        onInput={(event) => write({ words: event.currentTarget.value, from: draft?.from ?? latest })}
-        onKeyDown={(event) => saves(event) && save()}
-      />
+      <div onKeyDown={(event) => saves(event) && !isBusy && save()}>
+        <ValueEditor name={latest.Key} stored={there.words} value={draft?.words ?? there.words} readOnly={isBusy} onChange={(words) => write({ words, from: draft?.from ?? latest })} />
+      </div>
       {isBehind ? (
         <div class="notice problem" role="alert">
           <p>Another client modified this key while you were editing. Its current value is:</p>
@@ -142,7 +139,7 @@ function Bytes({ dc, latest, value }: { dc: string; latest: Entry; value: Uint8A
   };
   return (
     <>
-      <p>This value is binary and cannot be edited in the UI.</p>
+      <p>This value is binary or has mixed line ends, and cannot be edited in the UI.</p>
       <pre>{dump(value)}</pre>
       <div class="buttons">
         <button type="button" onClick={download}>
@@ -179,10 +176,7 @@ export function NewKey({ dc, folder }: { dc: string; folder: string }) {
           Key <span class="aside">use / to create folders</span>
           <input required autofocus spellcheck={false} value={name} onInput={(event) => write({ name: event.currentTarget.value, words })} />
         </label>
-        <label>
-          Value
-          <textarea spellcheck={false} rows={8} value={words} onInput={(event) => write({ name, words: event.currentTarget.value })} />
-        </label>
+        <ValueEditor name={name} value={words} onChange={(edited) => write({ name, words: edited })} />
         <Problem of={problem} />
         <div class="buttons">
           <button class="main" disabled={isBusy}>

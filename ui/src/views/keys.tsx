@@ -42,21 +42,24 @@ export function Keys({ dc, folder }: { dc: string; folder: string }) {
 }
 
 function DeleteFolder({ dc, folder, stamp }: { dc: string; folder: string; stamp: unknown }) {
-  const all = useOnce<string[]>(v1(dc, ["kv", folder], { keys: "" }), stamp);
+  const { data: all, problem } = useOnce<string[]>(v1(dc, ["kv", folder], { keys: "" }), stamp);
   const count = all ? `all ${all.length} keys` : "all keys";
   return (
-    <Delete
-      label="Delete folder"
-      question={
-        <>
-          Delete {count} under <code>{folder}</code>, including locked keys?
-        </>
-      }
-      work={async () => {
-        await remove(v1(dc, ["kv", folder], { recurse: "" }));
-        go({ dc, view: { name: "keys", folder: parent(folder) } });
-      }}
-    />
+    <>
+      <Delete
+        label="Delete folder"
+        question={
+          <>
+            Delete {count} under <code>{folder}</code>, including locked keys?
+          </>
+        }
+        work={async () => {
+          await remove(v1(dc, ["kv", folder], { recurse: "" }));
+          go({ dc, view: { name: "keys", folder: parent(folder) } });
+        }}
+      />
+      <Problem of={problem} about="the number of keys" />
+    </>
   );
 }
 

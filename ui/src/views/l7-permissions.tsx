@@ -74,7 +74,7 @@ export function L7Permissions({ value: permissions, onChange }: EditorProps<Perm
   );
 }
 
-const withNewHeader = ({ Action, HTTP }: Permission): Permission => ({ Action, HTTP: { ...HTTP, Header: [...(HTTP.Header ?? []), { Name: "" }] } });
+const withNewHeader = ({ HTTP, ...rest }: Permission): Permission => ({ ...rest, HTTP: { ...HTTP, Header: [...(HTTP.Header ?? []), { Name: "" }] } });
 
 function PermissionFields({ value, onChange }: EditorProps<Permission>) {
   const http = value.HTTP;

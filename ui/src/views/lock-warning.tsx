@@ -2,10 +2,11 @@
 
 import { v1 } from "../api";
 import { useOnce } from "../hooks";
-import { Link } from "../parts";
+import { Link, Problem } from "../parts";
 
 export function LockWarning({ dc, sessionId }: { dc: string; sessionId: string }) {
-  const session = useOnce<{ Name: string; Node: string }[] | null>(v1(dc, ["session", "info", sessionId]), undefined)?.[0];
+  const { data, problem } = useOnce<{ Name: string; Node: string }[] | null>(v1(dc, ["session", "info", sessionId]), undefined);
+  const session = data?.[0];
   return (
     <div class="notice caution" role="status">
       <p>
@@ -21,6 +22,7 @@ export function LockWarning({ dc, sessionId }: { dc: string; sessionId: string }
         .
       </p>
       <p>Locks are advisory. Saving overwrites the holder's value, and deleting the key lets another client acquire the lock.</p>
+      <Problem of={problem} about="the session" />
     </div>
   );
 }

@@ -12,10 +12,10 @@ export function Nodes({ dc }: { dc: string }) {
   const [words, search] = useSearch();
   const { answer, data, problem } = useAnswer<Node[]>(v1(dc, ["catalog", "nodes"]));
   const { problems, problem: unknown } = useProblems(dc);
-  const leader = useLeader(dc);
+  const { leader, problem: leaderless } = useLeader(dc);
   const wanted = words.toLowerCase();
-  const matching = (data ?? []).filter((node) => node.Node.toLowerCase().includes(wanted) || node.Address.includes(wanted));
-  const { rows: shown, buttons } = useHealthFilter(matching, problems && ((node) => problems.ofNode(node.Node)));
+  const matching = data?.filter((node) => node.Node.toLowerCase().includes(wanted) || node.Address.includes(wanted));
+  const { rows: shown, buttons, isCounted } = useHealthFilter(matching, problems && ((node) => problems.ofNode(node.Node)));
   return (
     <>
       <header class="head">
@@ -24,8 +24,9 @@ export function Nodes({ dc }: { dc: string }) {
         {buttons}
       </header>
       <Problem of={problem ?? unknown} />
+      <Problem of={problem ? undefined : leaderless} about="the leader" />
       {shown.length === 0 ? (
-        <Nothing answer={answer} problem={problem}>
+        <Nothing answer={isCounted ? answer : undefined} problem={problem ?? unknown}>
           {data?.length ? "No node matches the filters." : "No node is registered."}
         </Nothing>
       ) : (
@@ -50,9 +51,9 @@ export function Nodes({ dc }: { dc: string }) {
 export function NodePage({ dc, name }: { dc: string; name: string }) {
   const checks = useAnswer<Check[]>(v1(dc, ["health", "node", name]));
   const { answer, data, problem } = useAnswer<{ Node: Node; Services: Service[] | null } | null>(v1(dc, ["catalog", "node-services", name]));
-  const leader = useLeader(dc);
+  const { leader, problem: leaderless } = useLeader(dc);
   const ofNode = checks.data?.filter((check) => !check.ServiceID) ?? [];
-  const ofService = (id: string) => checks.data && worstOf(checks.data.filter((check) => check.ServiceID === id));
+  const ofService = (id: string) => checks.data && worstOf(checks.data.filter((check) => !check.ServiceID || check.ServiceID === id));
   return (
     <>
       <header class="head">
@@ -63,6 +64,7 @@ export function NodePage({ dc, name }: { dc: string; name: string }) {
         <code class="end">{data?.Node?.Address}</code>
       </header>
       <Problem of={problem ?? checks.problem} />
+      <Problem of={problem ? undefined : leaderless} about="the leader" />
       {!data?.Node ? (
         <Nothing answer={answer} problem={problem}>
           The node {name} does not exist.
@@ -72,7 +74,7 @@ export function NodePage({ dc, name }: { dc: string; name: string }) {
           <Facts of={placement(data.Node)} />
           <Facts of={data.Node.Meta} />
           <h2>Health checks</h2>
-          {ofNode.length > 0 ? <Checks of={ofNode} /> : <p class="nothing">{checks.data ? "This node has no node-level health checks." : "Loading…"}</p>}
+          {ofNode.length > 0 ? <Checks of={ofNode} /> : !checks.problem && <p class="nothing">{checks.data ? "This node has no node-level health checks." : "Loading…"}</p>}
           <h2>Services</h2>
           {!data.Services?.length && <p class="nothing">No service is registered on this node.</p>}
           <Rows

@@ -32,15 +32,15 @@ export function Peers({ dc }: { dc: string }): VNode {
           This datacenter has no peers. Connect two clusters with <code>kubectl lictor peer</code> or <code>lictor peering</code>.
         </Nothing>
       )}
-      {data?.map((peering) => <Peer key={peering.Name} peering={peering} entries={intentions.data ?? []} />)}
+      {data?.map((peering) => <Peer key={peering.Name} peering={peering} entries={intentions.data} />)}
       <Filtered answer={intentions.answer} />
     </>
   );
 }
 
-function Peer({ peering, entries }: { peering: Peering; entries: IntentionsEntry[] }): VNode {
+function Peer({ peering, entries }: { peering: Peering; entries: IntentionsEntry[] | undefined }): VNode {
   const { Name, State, LastError, PeerServerAddresses, Remote, StreamStatus } = peering;
-  const intentions = entries.flatMap((entry) => (entry.Sources ?? []).filter((it) => it.Peer === Name).map((it) => `${it.Name} → ${entry.Name}: ${it.Ports ? `only at ${it.Ports.join(", ")}` : (it.Action ?? "L7 rules")}`));
+  const intentions = entries?.flatMap((entry) => (entry.Sources ?? []).filter((it) => it.Peer === Name).map((it) => `${it.Name} → ${entry.Name}: ${it.Ports ? `only at ${it.Ports.join(", ")}` : (it.Action ?? "L7 rules")}`));
   const status = State === "ACTIVE" ? "passing" : ["FAILING", "TERMINATED"].includes(State) ? "critical" : "warning";
   return (
     <section aria-label={Name}>
@@ -51,7 +51,7 @@ function Peer({ peering, entries }: { peering: Peering; entries: IntentionsEntry
       {LastError && <p class="warning">{LastError}</p>}
       <Names label="Imported" names={StreamStatus?.ImportedServices ?? []} />
       <Names label="Exported" names={StreamStatus?.ExportedServices ?? []} />
-      <Names label="Intentions" names={intentions} />
+      {intentions && <Names label="Intentions" names={intentions} />}
     </section>
   );
 }

@@ -6,8 +6,7 @@ import type { RaftServer, ServerHealth } from "../types";
 export function Servers({ dc }: { dc: string }) {
   const { answer, data, problem } = useAnswer<{ Servers: RaftServer[] }>(v1(dc, ["operator", "raft", "configuration"], { stale: "" }));
   const judged = useAnswer<{ Healthy: boolean; FailureTolerance: number; Servers: ServerHealth[] | null }>(v1(dc, ["operator", "autopilot", "health"]));
-  // The leader judges. Without one its last word would be of a time when it was there.
-  const health = judged.problem ? undefined : judged.data;
+  const health = judged.data;
   const servers = data?.Servers ?? [];
   return (
     <>

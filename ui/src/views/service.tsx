@@ -1,8 +1,10 @@
-import { useState } from "preact/hooks";
+import { useMemo, useState } from "preact/hooks";
 import { v1 } from "../api";
+import { FoldedChips } from "../folded-chips";
 import { byStatus, summary, worst, worstOf } from "../health";
-import { useAnswer, useOnce } from "../hooks";
-import { Chips, Facts, Filtered, Link, Mark, Nothing, Problem } from "../parts";
+import { useHealthFilter } from "../health-filter";
+import { useAnswer, useOnce, useSearch } from "../hooks";
+import { Chips, Facts, Filtered, Link, Mark, Nothing, Problem, Search } from "../parts";
 import { placement, placementBadges } from "../placement";
 import { AUDIT_SOURCE } from "../traffic/api";
 import { ServiceCharts } from "../traffic/service-charts";
@@ -18,9 +20,13 @@ const SHOWN = 50;
 export function ServicePage({ dc, name }: { dc: string; name: string }) {
   const { answer, data, problem } = useAnswer<Instance[]>(v1(dc, ["health", "service", name]));
   const [most, show] = useState(SHOWN);
-  const instances = [...(data ?? [])].sort((a, b) => byStatus(a.Checks, b.Checks));
+  const [words, search] = useSearch();
+  const instances = data ?? [];
+  const searchable = useMemo(() => data?.map((instance) => ({ instance, text: searchText(instance) })), [data]);
+  const matching = searchable?.filter(({ text }) => text.includes(words.toLowerCase())).map(({ instance }) => instance);
+  const { rows: shown, buttons } = useHealthFilter(matching, (instance) => worstOf(instance.Checks));
   const statuses = instances.map((instance) => worstOf(instance.Checks));
-  const kind = instances[0]?.Service.Kind;
+  const kind = answer?.data[0]?.Service.Kind;
   const tags = [...new Set(instances.flatMap((instance) => instance.Service.Tags ?? []))];
   return (
     <>
@@ -29,25 +35,31 @@ export function ServicePage({ dc, name }: { dc: string; name: string }) {
           {instances.length > 0 && <Mark status={worst(statuses)} />} {name}
         </h1>
         {kind && <span class="kind">{kind}</span>}
-        <Chips of={tags} />
+        <FoldedChips of={tags} />
         <Dashboard dc={dc} service={name} />
       </header>
       {kind !== "connect-proxy" && <ServiceTabs dc={dc} service={name} current="service" />}
       <Problem of={problem} />
       {answer && !kind && <ServiceCharts dc={dc} service={name} />}
       {answer && kind !== "connect-proxy" && <ServiceTables dc={dc} service={name} />}
-      <h2>{instances.length > 0 ? summary(statuses) : "Instances"}</h2>
-      {instances.length === 0 && (
+      {data && <h2>{instances.length > 0 ? summary(statuses) : "Instances"}</h2>}
+      {instances.length > 0 && (
+        <div class="head">
+          <Search words={words} set={search} label="ID, node, address, tag or meta" />
+          {buttons}
+        </div>
+      )}
+      {shown.length === 0 && (
         <Nothing answer={answer} problem={problem}>
-          No instance of {name} is registered.
+          {instances.length > 0 ? "No instance matches the filters." : answer?.filtered ? `Your token can read no instance of ${name}.` : `No instance of ${name} is registered.`}
         </Nothing>
       )}
-      {instances.slice(0, most).map((instance) => (
+      {shown.slice(0, most).map((instance) => (
         <InstanceCard key={`${instance.Node.Node}/${instance.Service.ID}`} dc={dc} instance={instance} ofAll={tags} />
       ))}
-      {instances.length > most && (
+      {shown.length > most && (
         <button type="button" onClick={() => show(most * 4)}>
-          Show more ({instances.length} total)
+          Show more ({shown.length} total)
         </button>
       )}
       <Filtered answer={answer} />
@@ -56,6 +68,13 @@ export function ServicePage({ dc, name }: { dc: string; name: string }) {
       <ServiceChanges dc={dc} service={name} />
     </>
   );
+}
+
+/** What the search of instances matches, in lower case. */
+function searchText({ Node: node, Service: service }: Instance): string {
+  const meta = Object.entries(service.Meta ?? {}).map(([key, value]) => `${key}=${value}`);
+  const address = `${service.Address || node.Address}:${service.Port}`;
+  return [service.ID, node.Node, address, ...(service.Tags ?? []), ...meta, ...Object.values(placement(node, service))].join("\n").toLowerCase();
 }
 
 function InstanceCard({ dc, instance, ofAll }: { dc: string; instance: Instance; ofAll: string[] }) {
@@ -78,7 +97,7 @@ function InstanceCard({ dc, instance, ofAll }: { dc: string; instance: Instance;
           </Link>
         </span>
       </summary>
-      {service.Tags?.length !== ofAll.length && <Chips of={service.Tags} />}
+      {service.Tags?.length !== ofAll.length && <FoldedChips of={service.Tags ?? []} />}
       <Facts of={placement(node, service)} />
       <Facts of={service.Meta} />
       <Checks of={checks} />
@@ -117,7 +136,7 @@ function Callers({ dc, name }: { dc: string; name: string }) {
       <h2>Intentions</h2>
       {isAudited && <p class="warning">Audit mode is on: calls that no intention names are let through and recorded.</p>}
       <Problem of={problem ?? peered.problem} />
-      {data && (
+      {data && peered.data && (
         <ul class="plain">
           {ofPeers.map((intention) => (
             <li key={`${intention.SourcePeer} ${intention.SourceName} ${intention.DestinationName}`}>
@@ -144,7 +163,14 @@ function Callers({ dc, name }: { dc: string; name: string }) {
 const NOBODY = "a-service-that-no-intention-names";
 
 function Others({ dc, name, stamp, who }: { dc: string; name: string; stamp: unknown; who: string }) {
-  const checked = useOnce<{ Allowed: boolean; Audited?: boolean }>(v1(dc, ["connect", "intentions", "check"], { source: NOBODY, destination: name }), stamp);
+  const { data: checked, problem } = useOnce<{ Allowed: boolean; Audited?: boolean }>(v1(dc, ["connect", "intentions", "check"], { source: NOBODY, destination: name }), stamp);
+  if (problem) {
+    return (
+      <li>
+        <Problem of={problem} about="the default policy" />
+      </li>
+    );
+  }
   return checked ? (
     <li>
       <b>{who}</b> {checked.Audited ? <span class="verdict warning">allowed and audited</span> : verdict({ Action: checked.Allowed ? "allow" : "deny" })}{" "}
@@ -155,9 +181,10 @@ function Others({ dc, name, stamp, who }: { dc: string; name: string; stamp: unk
 
 /** What the service calls through its sidecars. */
 function Upstreams({ dc, name, own, stamp }: { dc: string; name: string; own: Upstream[]; stamp: string | undefined }) {
-  const sidecars = useOnce<CatalogInstance[]>(v1(dc, ["catalog", "connect", name]), stamp) ?? [];
+  const { data: sidecars = [], problem } = useOnce<CatalogInstance[]>(v1(dc, ["catalog", "connect", name]), stamp);
   const all = [...own, ...sidecars.flatMap((sidecar) => sidecar.ServiceProxy?.Upstreams ?? [])];
   const upstreams = new Map(all.map((upstream) => [`${upstream.DestinationName} ${upstream.Datacenter} ${upstream.LocalBindPort}`, upstream]));
+  if (problem) return <Problem of={problem} about="the upstreams" />;
   if (upstreams.size === 0) return null;
   return (
     <section>

@@ -5,13 +5,13 @@ import { useHealthFilter } from "../health-filter";
 import { useAnswer, useOnce, useSearch } from "../hooks";
 import { groupByNamespace, type Line, NAMESPACED } from "../namespaces";
 import { Chips, Filtered, Link, Mark, Nothing, Problem, Rows, Search } from "../parts";
-import type { CatalogInstance, Check, Status } from "../types";
+import type { Check, ServiceSummary, Status } from "../types";
 
 const NOT_PASSING = { filter: "Status != passing" };
 /** Sidecars stand beside what they serve, and would double the list. */
 const WITHOUT_SIDECARS = { filter: 'ServiceKind != "connect-proxy"' };
-/** Nodes that a question names at most: its address has a limit. */
-const NODES_MAX = 100;
+/** More do not fit into a row. */
+const TAGS_MAX = 30;
 
 /** Checks that do not pass, of everything, kept up to date; `undefined` until they are known. */
 export function useProblems(dc: string): { problems?: Problems; problem?: Error } {
@@ -23,28 +23,24 @@ export function Services({ dc }: { dc: string }) {
   const [words, search] = useSearch();
   const [sidecars, showSidecars] = useState(false);
   const { answer, data, problem } = useAnswer<Record<string, string[]>>(v1(dc, ["catalog", "services"], sidecars ? {} : WITHOUT_SIDECARS));
-  const { problems, problem: unknown } = useProblems(dc);
-  const nodesWith = (status: Status) => problems?.nodes.filter((node) => problems.ofNode(node) === status) ?? [];
-  const onCriticalNodes = useServicesOn(dc, nodesWith("critical"));
-  const onWarningNodes = useServicesOn(dc, nodesWith("warning"));
+  const { health, problem: unknown, isFiltered } = useServiceHealth(dc);
   // With what is searched, put together once: there may be ten thousand.
   const all = useMemo(() => {
     const rows = Object.entries(data ?? {}).map(([name, tags]) => ({ name, tags, text: [name, ...tags].join("\n").toLowerCase() }));
     return rows.sort((a, b) => (a.name < b.name ? -1 : 1));
   }, [data]);
   const wanted = words.toLowerCase();
-  const nodeStatus = (name: string): Status => (onCriticalNodes.has(name) ? "critical" : onWarningNodes.has(name) ? "warning" : "passing");
-  const hidden = data && problems && !sidecars ? problems.services.filter((name) => !(name in data)).length : 0;
-  const matching = all.filter(({ text }) => text.includes(wanted));
-  const { rows: shown, buttons } = useHealthFilter(matching, problems && (({ name }) => worst([problems.ofService(name), nodeStatus(name)])));
-  const namespaced = useNamespaced(dc, all);
+  const hidden = health && !sidecars ? [...health.values()].filter(({ kind, status }) => kind === "connect-proxy" && status !== "passing").length : 0;
+  const matching = data && all.filter(({ text }) => text.includes(wanted));
+  const { rows: shown, buttons, isCounted } = useHealthFilter(matching, health && (({ name }) => health.get(name)?.status));
+  const { namespaced, problem: ungrouped } = useNamespaced(dc, all);
   const row = (line: Line<(typeof all)[number]>) =>
     "heading" in line ? (
       <h2 class="group">
         {line.heading} <span class="aside">{line.count}</span>
       </h2>
     ) : (
-      <Row dc={dc} name={line.service.name} label={line.label} tags={line.service.tags} problems={problems} stamp={answer?.index} />
+      <Row dc={dc} name={line.service.name} label={line.label} tags={line.service.tags} health={health} />
     );
   return (
     <>
@@ -58,43 +54,62 @@ export function Services({ dc }: { dc: string }) {
         </label>
       </header>
       <Problem of={problem ?? unknown} />
+      <Problem of={problem ? undefined : ungrouped} about="the namespaces" />
       {shown.length === 0 ? (
-        <Nothing answer={answer} problem={problem}>
+        <Nothing answer={isCounted ? answer : undefined} problem={problem ?? unknown}>
           {all.length === 0 ? "No service is registered." : "No service matches the filters."}
         </Nothing>
       ) : (
         <Rows of={groupByNamespace(shown, namespaced)} row={row} />
       )}
-      <Filtered answer={answer} />
+      <Filtered answer={answer && { ...answer, filtered: answer.filtered || isFiltered }} />
     </>
   );
 }
 
-/** The services with an instance on one of these nodes. */
-function useServicesOn(dc: string, nodes: string[]): Set<string> {
-  const filter = nodes.slice(0, NODES_MAX).map((node) => `Node == ${JSON.stringify(node)}`).join(" or ");
-  const found = useAnswer<Record<string, string[]>>(filter ? v1(dc, ["catalog", "services"], { filter }) : undefined).data;
-  return useMemo(() => new Set(Object.keys(found ?? {})), [found]);
+interface ServiceHealth {
+  kind?: string;
+  status: Status;
+  /** Of each instance. */
+  statuses: Status[];
+}
+
+/**
+ * The health of every service of which the token can read an instance. The summaries' own totals count checks, and include
+ * those of sidecars, so only their nodes are used.
+ */
+function useServiceHealth(dc: string): { health?: Map<string, ServiceHealth>; problem?: Error; isFiltered: boolean } {
+  const { problems, problem } = useProblems(dc);
+  const summaries = useAnswer<ServiceSummary[]>(v1(dc, ["internal", "ui", "services"]));
+  const health = useMemo(() => {
+    if (!problems || !summaries.data) return undefined;
+
+    const byName = new Map<string, ServiceHealth>();
+    for (const { Name, Kind, Nodes } of summaries.data) {
+      const statuses = problems.ofInstances(Name, Nodes ?? []);
+      if (statuses.length > 0) byName.set(Name, { kind: Kind, status: worst([problems.ofService(Name), ...statuses]), statuses });
+    }
+    return byName;
+  }, [problems, summaries.data]);
+  return { health, problem: problem ?? summaries.problem, isFiltered: summaries.answer?.filtered ?? false };
 }
 
 /** The names that hold a namespace. They are queried again only when the names with `_` change, which saves a blocking query. */
-function useNamespaced(dc: string, services: { name: string }[]): Set<string> {
+function useNamespaced(dc: string, services: { name: string }[]): { namespaced: Set<string>; problem?: Error } {
   const candidates = useMemo(() => services.map(({ name }) => name).filter((name) => name.includes("_")).join(), [services]);
-  const namespaced = useOnce<Record<string, string[]>>(v1(dc, ["catalog", "services"], NAMESPACED), candidates);
-  return useMemo(() => new Set(Object.keys(namespaced ?? {})), [namespaced]);
+  const { data, problem } = useOnce<Record<string, string[]>>(v1(dc, ["catalog", "services"], NAMESPACED), candidates);
+  return { namespaced: useMemo(() => new Set(Object.keys(data ?? {})), [data]), problem };
 }
 
-function Row({ dc, name, label, tags, problems, stamp }: { dc: string; name: string; label: string; tags: string[]; problems: Problems | undefined; stamp: string | undefined }) {
-  const instances = useOnce<CatalogInstance[]>(v1(dc, ["catalog", "service", name]), stamp);
-  const statuses = (problems && instances?.map((instance): Status => problems.ofInstance(instance.Node, instance.ServiceID))) ?? [];
-  const kind = instances?.[0]?.ServiceKind;
+function Row({ dc, name, label, tags, health }: { dc: string; name: string; label: string; tags: string[]; health: Map<string, ServiceHealth> | undefined }) {
+  const { kind, status, statuses } = health?.get(name) ?? {};
   return (
     <Link dc={dc} to={{ name: "service", service: name }}>
-      <Mark status={problems && worst([problems.ofService(name), ...statuses])} />
+      <Mark status={status} />
       <span class="name">{label}</span>
       {kind && <span class="kind">{kind}</span>}
-      <Chips of={tags} />
-      <span class="end">{problems && instances && summary(statuses)}</span>
+      <Chips of={tags.slice(0, TAGS_MAX)} />
+      <span class="end">{health && (statuses ? summary(statuses) : "no readable instance")}</span>
     </Link>
   );
 }
