@@ -3,6 +3,7 @@
 use lictor_reference::{header, row};
 use serde_json::Value;
 
+use crate::tables::Tables;
 use crate::{code, properties, type_of};
 
 const INTRODUCTION: &str = "\
@@ -34,27 +35,28 @@ struct Field<'a> {
 }
 
 pub(crate) fn page() -> String {
-    INTRODUCTION.to_owned() + &sections(&lictor_crds::yaml(), "##")
+    INTRODUCTION.to_owned() + &sections(&mut Tables::default(), "ConsulDatacenter", &lictor_crds::yaml(), "##")
 }
 
 pub(crate) fn backup_page() -> String {
     let (mut page, files) = (BACKUP_INTRODUCTION.to_owned(), lictor_crds::files());
+    let mut tables = Tables::default();
     for kind in ["ConsulBackup", "ConsulBackupSchedule", "ConsulRestore"] {
         let name = format!("lictor.dev_{}s.yaml", kind.to_lowercase());
         let (_, yaml) = files.iter().find(|(file, _)| *file == name).expect("the kind has a CRD");
-        page.push_str(&format!("\n## {kind}\n{}", sections(yaml, "###")));
+        page.push_str(&format!("\n## {kind}\n{}", sections(&mut tables, kind, yaml, "###")));
     }
     page
 }
 
 /// The tables of one CRD, under headings that begin with `level`.
-fn sections(yaml: &str, level: &str) -> String {
+fn sections(tables: &mut Tables, kind: &str, yaml: &str, level: &str) -> String {
     let definition: Value = serde_saphyr::from_str(yaml).expect("the generated YAML parses");
     let root = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     let spec = fields("spec", &root["properties"]["spec"]);
 
     let mut page = format!("\n{level} Spec\n\n");
-    page.push_str(&header(&["field", "type", "default", "description"]));
+    let mut rows = Vec::new();
     for Field { path, schema, is_required } in &spec {
         let default = match &schema["default"] {
             _ if *is_required => "required".to_owned(),
@@ -62,8 +64,9 @@ fn sections(yaml: &str, level: &str) -> String {
             Value::Object(_) => String::new(),
             value => code(value),
         };
-        page.push_str(&row(&[&format!("`{path}`"), &type_of(schema), &default, description(schema)]));
+        rows.push((path.clone(), vec![type_of(schema), default, description(schema).to_owned()]));
     }
+    page.push_str(&tables.render(kind, &["field", "type", "default", "description"], &rows));
 
     page.push_str(&format!(
         "\n{level} Validation\n\nThe API server rejects a resource that breaks one of these rules.\n\n"

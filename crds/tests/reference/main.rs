@@ -5,6 +5,7 @@
 mod crd;
 mod helm_values;
 mod policy;
+mod tables;
 
 use lictor_reference::Page;
 use serde_json::Value;

@@ -1,7 +1,8 @@
 //! `docs/reference/policy-fields.md` and `gateway-fields.md`, from the tables of fields.
 
 use lictor_crds::policy::{Kind, Shape};
-use lictor_reference::{header, row};
+
+use crate::tables::{Row, Tables};
 
 const INTRODUCTION: &str = "\
 # Fields of policy resources
@@ -12,10 +13,10 @@ The fields of `spec`, as `kubectl explain` shows them. `[]` stands for the items
 
 pub(crate) fn page() -> String {
     let mut page = INTRODUCTION.to_owned();
+    let mut tables = Tables::default();
     for kind in Kind::ALL {
         page.push_str(&format!("\n## {}\n\n`{}`. {}\n\n", kind.name(), kind.api_version(), kind.description()));
-        page.push_str(&header(&["field", "type", "description"]));
-        rows(&mut page, "", Shape::Object(kind.fields()));
+        page.push_str(&table(&mut tables, kind.name(), Shape::Object(kind.fields())));
     }
     page
 }
@@ -29,27 +30,33 @@ The fields of `spec`, as `kubectl explain` shows them. `[]` stands for the items
 
 pub(crate) fn gateway_page() -> String {
     let mut page = GATEWAY_INTRODUCTION.to_owned();
+    let mut tables = Tables::default();
     for kind in lictor_crds::gateways::Kind::ALL {
         page.push_str(&format!("\n## {}\n\n`{}/v1alpha1`. {}\n\n", kind.name(), kind.group(), kind.description()));
-        page.push_str(&header(&["field", "type", "description"]));
-        rows(&mut page, "", Shape::Object(kind.fields()));
+        page.push_str(&table(&mut tables, kind.name(), Shape::Object(kind.fields())));
     }
     page
 }
 
+fn table(tables: &mut Tables, kind: &str, spec: Shape) -> String {
+    let mut rows = Vec::new();
+    add_rows(&mut rows, "", spec);
+    tables.render(kind, &["field", "type", "description"], &rows)
+}
+
 /// Appends the fields below `path`, depth first.
-fn rows(page: &mut String, path: &str, shape: Shape) {
+fn add_rows(rows: &mut Vec<Row>, path: &str, shape: Shape) {
     match shape {
-        Shape::List(item) => rows(page, &format!("{path}[]"), *item),
-        Shape::Map(value) => rows(page, &format!("{path}.*"), *value),
+        Shape::List(item) => add_rows(rows, &format!("{path}[]"), *item),
+        Shape::Map(value) => add_rows(rows, &format!("{path}.*"), *value),
         Shape::Object(fields) => {
             for field in fields {
                 let path = if path.is_empty() { field.name.to_owned() } else { format!("{path}.{}", field.name) };
                 let integers = if field.takes_integers { " or integer" } else { "" };
                 let required = if field.is_required { ", required" } else { "" };
                 let kind = format!("{}{integers}{required}", type_of(field.shape));
-                page.push_str(&row(&[&format!("`{path}`"), &kind, &field.documentation()]));
-                rows(page, &path, field.shape);
+                rows.push((path.clone(), vec![kind, field.documentation()]));
+                add_rows(rows, &path, field.shape);
             }
         }
         _ => {}

@@ -37,10 +37,13 @@ impl Commands<'_> {
         let level = if parent == self.name { "##" } else { "###" };
         let about = command.get_long_about().or(command.get_about());
         let about = about.unwrap_or_else(|| panic!("{path} has no description"));
-        let mut blocks =
-            vec![format!("{level} {path}\n"), format!("{}\n", self.sentence(&about.to_string())), self.usage(command)];
+        let mut blocks = vec![format!("{level} {path}\n"), format!("{}\n", self.sentence(&about.to_string()))];
 
         let mut arguments = visible_arguments(command);
+        // Otherwise it would repeat the heading and the table.
+        if arguments.iter().any(|argument| argument.is_positional()) {
+            blocks.push(self.usage(command));
+        }
         let has_shared_flags = shared.iter().all(|flag| arguments.iter().any(|own| self.is_same(own, flag)));
         if has_shared_flags {
             arguments.retain(|own| !shared.iter().any(|flag| self.is_same(own, flag)));
@@ -54,13 +57,9 @@ impl Commands<'_> {
         if let Some(notes) = command.get_after_long_help().or(command.get_after_help()) {
             blocks.push(format!("```text\n{}\n```\n", (self.rewrite)(notes.to_string().trim_end())));
         }
-        let subcommands = visible_subcommands(command);
-        if !subcommands.is_empty() {
-            blocks.push(self.command_table(&path, command));
-        }
 
         let mut text = format!("\n{}", blocks.join("\n"));
-        for subcommand in subcommands {
+        for subcommand in visible_subcommands(command) {
             text.push_str(&self.section(&path, subcommand, shared));
         }
         text
@@ -124,7 +123,8 @@ impl Commands<'_> {
         if argument.get_action().takes_values() && !values.is_empty() {
             parts.push(format!("Values: {}.", values.join(", ")));
         }
-        if matches!(argument.get_action(), ArgAction::Append) {
+        let says_so = parts.first().is_some_and(|help| help.contains("multiple times"));
+        if matches!(argument.get_action(), ArgAction::Append) && !says_so {
             parts.push("Repeatable.".to_owned());
         }
         for alias in argument.get_visible_aliases().unwrap_or_default() {
