@@ -191,7 +191,7 @@ impl NodeSuite {
     fn script(&self, name: &str, variable: &str, value: &str) -> Result<usize, String> {
         let mut suite = Command::new("node");
         suite.current_dir(sources("node")).args(["--test-reporter=tap", name]).env(variable, value);
-        run_node(suite.env("NODE_PATH", self.home.join("node_modules")))
+        run_node(suite.env("NODE_PATH", self.home.join("node_modules")), SUITE_LIMIT)
     }
 }
 
@@ -216,8 +216,8 @@ pub(crate) fn install_packages(sources: &Path, home: &Path) -> Result<(), String
 }
 
 /// Runs a Node test suite that reports in TAP format. Returns the number of tests that passed.
-pub(crate) fn run_node(suite: &mut Command) -> Result<usize, String> {
-    let output = tools::captured(suite, SUITE_LIMIT)?;
+pub(crate) fn run_node(suite: &mut Command, limit: Duration) -> Result<usize, String> {
+    let output = tools::captured(suite, limit)?;
     let count = output.lines().find_map(|line| line.strip_prefix("# pass ")?.trim().parse().ok());
     count.filter(|count| *count > 0).ok_or_else(|| format!("no test ran:\n{output}"))
 }

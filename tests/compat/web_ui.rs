@@ -60,7 +60,10 @@ impl WebUi {
     pub(crate) fn run_browser(&self, agent: &str) -> Result<usize, String> {
         let mut suite = Command::new("node");
         suite.current_dir(&self.home).args(["--test-reporter=tap", "browser/suite.js"]);
-        clients::run_node(suite.env("CONSUL_HTTP_ADDR", agent).env("CONSUL_HTTP_TOKEN", TOKEN))
+        suite.env("CONSUL_HTTP_ADDR", agent).env("CONSUL_HTTP_TOKEN", TOKEN);
+
+        // The twin opens every page once for each of its requests.
+        clients::run_node(&mut suite, Duration::from_secs(lictor_tests::sized(600, 1_800)))
     }
 }
 
