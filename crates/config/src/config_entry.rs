@@ -4,7 +4,7 @@ use lictor_peering::{PeerSources, PeeredIntentions};
 use lictor_types::command::IntentionsSet;
 use lictor_types::config_entry::{ConfigEntrySet, is_intentions};
 use lictor_types::intention_jwt::{self, JwtRequirement};
-use lictor_types::intention_ports::PortSelector;
+use lictor_types::intention_ports::{self, PortSelector};
 use lictor_types::{ApiError, Command, ConfigEntry, ConfigKind, Index, ServiceIntentions, SourceIntention};
 use serde_json::Value;
 
@@ -80,7 +80,13 @@ fn intentions(mut value: Value) -> Result<ServiceIntentions, ApiError> {
 #[doc(hidden)]
 pub fn take_ports(written: &mut Value, location: &str) -> Result<Vec<PortSelector>, ApiError> {
     let ports = take(written, "Ports").map(serde_json::from_value::<Vec<PortSelector>>).transpose();
-    let ports = ports.map_err(|error| undecodable(format!("{location}Ports: {error}")))?.unwrap_or_default();
+    let ports = ports.map_err(|error| undecodable(format!("{location}Ports: {error}")))?;
+    // Removing the last port must not open the others.
+    if ports.as_ref().is_some_and(Vec::is_empty) {
+        return Err(ApiError::failed(format!("{location}Ports is empty: list a port, or omit it to allow every port")));
+    }
+
+    let ports = ports.unwrap_or_default();
     let has_permissions = |source: &Value| decode::field(source, "Permissions").is_some_and(has_elements);
 
     // These two are how a read returns the source.
@@ -109,6 +115,13 @@ pub fn confine(
     destination: &str,
     location: &str,
 ) -> Result<(), ApiError> {
+    // It would turn a denial into an allow. An agent of 0.5.0 shows a source with ports that way.
+    if source.own_meta.contains_key(intention_ports::META_KEY) {
+        return Err(ApiError::failed(format!(
+            "{location}the meta key {:?} is reserved: remove it, and write Ports to allow ports",
+            intention_ports::META_KEY
+        )));
+    }
     // The servers check this only for permissions without ports.
     if !ports.is_empty() && !source.permissions.is_empty() && destination.ends_with('*') {
         let problem = "Permissions cannot be specified on intentions with wildcarded destinations";
@@ -242,6 +255,13 @@ mod tests {
         }
         let denial = write(&json!({"Name": "web", "Action": "deny", "Ports": [80]})).unwrap_err();
         assert!(denial.text.starts_with("Sources[0].Ports cannot be specified with the action 'deny'"), "{denial}");
+
+        let empty = write(&json!({"Name": "web", "Action": "allow", "Ports": []})).unwrap_err();
+        assert!(empty.text.starts_with("Sources[0].Ports is empty"), "{empty}");
+
+        let stored_form = json!({intention_ports::META_KEY: r#"{"Ports":[80]}"#});
+        let disguised = write(&json!({"Name": "web", "Action": "deny", "LegacyMeta": stored_form})).unwrap_err();
+        assert!(disguised.text.contains("is reserved"), "{disguised}");
     }
 
     #[test]

@@ -63,9 +63,12 @@ fn compare(pairs: &[(Value, Option<Value>)]) -> Check {
     }
     match (problems.is_empty(), foreign) {
         (true, 0) => Check::ok("crds", format!("all {} have the fields of this release", pairs.len())),
-        (true, _) => {
-            Check::ok("crds", format!("{foreign} are consul-k8s', and the others have the fields of this release"))
-        }
+        (true, _) => Check::ok(
+            "crds",
+            format!(
+                "{foreign} are consul-k8s', which drop an intention's ports, and the others have the fields of this release"
+            ),
+        ),
         (false, 0) => Check::failed("crds", some_of(problems), "apply them, because Helm never upgrades a CRD")
             .with_command("lictor operator crds | kubectl apply --server-side --force-conflicts -f -"),
         // That command would overwrite theirs.

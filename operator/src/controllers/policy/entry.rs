@@ -180,7 +180,11 @@ fn take_ports(written: &mut Value, path: &str) -> Result<Vec<PortSelector>, Prob
     let Some(ports) = written.as_object_mut().and_then(|fields| fields.remove("Ports")) else { return Ok(Vec::new()) };
     let ports = Vec::deserialize(ports).map_err(|error| Problem::invalid(format!("{path}.ports: {error}")))?;
 
-    if !ports.is_empty() && written["Action"] == "deny" {
+    // Removing the last port must not open the others.
+    if ports.is_empty() {
+        return Err(Problem::invalid(format!("{path}.ports: is empty; list a port, or omit it to allow every port")));
+    }
+    if written["Action"] == "deny" {
         return Err(Problem::invalid(format!(
             "{path}.ports: not allowed with the action deny; list the ports to allow"
         )));

@@ -2,7 +2,7 @@
 
 use lictor_crds::policy::Kind;
 use lictor_types::intention::WILDCARD;
-use lictor_types::intention_ports::{DeclaredPorts, NameError, PortRule};
+use lictor_types::intention_ports::{DeclaredPorts, NameError, PortRule, PortSelector};
 use serde_json::Value;
 
 use super::references::KnownServices;
@@ -21,6 +21,8 @@ struct Receiver<'a> {
     pod: &'a CachedPod,
     main_port: Option<u16>,
     declared: DeclaredPorts,
+    /// The number of each port of its Services, with the pod's port that it leads to.
+    service_ports: Vec<(u16, u16)>,
 }
 
 /// Reports the first port of `resource` that opens nothing. `reads_protocols` if Services declare them.
@@ -37,8 +39,12 @@ pub(super) fn check(resource: &Resource, known: &KnownServices<'_>, reads_protoc
         }
     }
 
+    let is_wildcard = resource.target.ends_with(WILDCARD);
     for (field, rule) in rules {
-        check_names(field, rule, &receivers, resource.target.ends_with(WILDCARD))?;
+        check_names(field, rule, &receivers, is_wildcard)?;
+        if !is_wildcard {
+            check_numbers(field, rule, &receivers)?;
+        }
         check_protocols(field, rule, &receivers, known)?;
     }
     Ok(())
@@ -68,6 +74,28 @@ fn check_names(field: &str, rule: &PortRule, receivers: &[Receiver<'_>], is_wild
     Ok(())
 }
 
+/// Reports the number of a Service's port, where the pod's port was meant.
+fn check_numbers(field: &str, rule: &PortRule, receivers: &[Receiver<'_>]) -> Result<(), Problem> {
+    for Receiver { pod, main_port, service_ports, .. } in receivers {
+        let is_of_pod = |number: u16| {
+            *main_port == Some(number)
+                || pod.named_ports.iter().any(|(_, named)| *named == number)
+                || service_ports.iter().any(|(_, target)| *target == number)
+        };
+
+        for (number, target) in service_ports {
+            if rule.ports.contains(&PortSelector::Number(*number)) && !is_of_pod(*number) {
+                let message = format!(
+                    "{field}: {number} is the port of a Service, but a number means the port of the pod {}/{}: use {target}",
+                    pod.namespace, pod.name
+                );
+                return Err(Problem::new(Reason::UnknownPort, message));
+            }
+        }
+    }
+    Ok(())
+}
+
 fn check_protocols(
     field: &str,
     rule: &PortRule,
@@ -78,7 +106,7 @@ fn check_protocols(
         return Ok(());
     }
 
-    for Receiver { service, pod, main_port, declared } in receivers {
+    for Receiver { service, pod, main_port, declared, .. } in receivers {
         for port in rule.ports.iter().filter_map(|selector| declared.resolve(selector).ok()) {
             let is_http = if Some(port) == *main_port {
                 has_http_protocol(service, known)
@@ -112,13 +140,15 @@ fn has_http_protocol(service: &str, known: &KnownServices<'_>) -> bool {
 
 impl<'a> Receiver<'a> {
     fn new(service: &'a str, pod: &'a CachedPod, known: &KnownServices<'_>, reads_protocols: bool) -> Self {
-        // Only a transparent pod learns of its Services.
         let services = known.workloads.services_in(&pod.namespace).iter();
-        let selecting = services.filter(|service| pod.is_transparent && service.selects(&pod.labels));
+        let selecting = services.filter(|service| service.selects(&pod.labels));
         let targets = selecting.flat_map(|service| {
             service.ports.iter().filter_map(move |port| Some((&**service, port, target_port(port, pod)?)))
         });
-        let protocols::PodPorts { names, mut http } = protocols::of_pod(pod, targets);
+        let service_ports = targets.clone().map(|(_, port, target)| (port.port, target)).collect();
+
+        // Only a transparent pod learns of its Services.
+        let protocols::PodPorts { names, mut http } = protocols::of_pod(pod, targets.filter(|_| pod.is_transparent));
         if !reads_protocols {
             http.clear();
         }
@@ -128,6 +158,6 @@ impl<'a> Receiver<'a> {
         let foreign = Vec::from_iter(others.into_iter().map(|(_, port)| *port));
         let declared = DeclaredPorts::new(names, &http, &foreign);
 
-        Self { service, pod, main_port: own.first().map(|(_, port)| *port), declared }
+        Self { service, pod, main_port: own.first().map(|(_, port)| *port), declared, service_ports }
     }
 }

@@ -43,7 +43,8 @@ fn intentions(spec: &Value, read: &dyn Fn(&Value) -> Option<Desired>) -> Option<
     let mut sources: Vec<Value> = Vec::new();
     for source in spec["sources"].as_array().into_iter().flatten() {
         let only_allows = source["action"] == "allow"
-            && [&source["permissions"], &source["ports"], &spec["jwt"]].into_iter().all(is_empty);
+            && source["ports"].is_null()
+            && [&source["permissions"], &spec["jwt"]].into_iter().all(is_empty);
         let salvaged = match is_valid(source) {
             true => source.clone(),
             false if only_allows => continue,

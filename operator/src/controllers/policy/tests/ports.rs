@@ -44,6 +44,7 @@ async fn port_that_opens_nothing_is_reported() {
     for (destination, effect, port, reason, cause) in [
         ("api", allow, "metrics", "UnknownPort", "no port has that name"),
         ("api", allow, "db", "UnknownPort", "the ports 5432 and 6432 both have that name"),
+        ("api", allow, "80", "UnknownPort", "the port of a Service, but a number means the port of the pod"),
         ("api", GET, "5432", "DeniesAll", "port 5432 of the pod shop/shop_api"),
         ("api", GET, "grpc, http", "Enforced", ""),
         ("*", allow, "grpc", "Enforced", ""),
@@ -63,6 +64,7 @@ async fn source_with_an_invalid_port_is_denied_beside_a_wildcard() {
     for (source, problem) in [
         ("action: allow, ports: [8000-8010]", "neither one number nor a name"),
         ("action: allow, ports: [0]", "between 1 and 65535"),
+        ("action: allow, ports: []", "is empty"),
         ("action: deny, ports: [80]", "not allowed with the action deny"),
     ] {
         let mut cluster = cluster();
