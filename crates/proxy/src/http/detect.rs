@@ -42,9 +42,12 @@ pub(crate) async fn detect<T>(client: &mut Stream, connect: Boxed<'_, Option<(St
     Detected::Bytes(Some((server, held)))
 }
 
-/// Whether the client addresses a forward proxy.
+/// Whether the client addresses a forward proxy: by CONNECT, or with an absolute URI.
 pub(crate) fn is_tunnel(client: &Stream) -> bool {
-    client.peeked().starts_with(b"CONNECT ")
+    let mut parts = client.peeked().splitn(2, |byte| *byte == b' ');
+    let (method, rest) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+
+    method == b"CONNECT" || rest.starts_with(b"http://") || rest.starts_with(b"https://")
 }
 
 /// `None` if the client stays silent.

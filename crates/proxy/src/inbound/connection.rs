@@ -219,7 +219,12 @@ impl Inbound {
     }
 
     fn called(&self, port: Port) -> CalledPort {
-        if port == Port::Main { CalledPort::main(self.main_port) } else { CalledPort::other(self.number(port)) }
+        match port {
+            // A service behind a terminating gateway has no port that an intention could name.
+            Port::Main if self.external.is_some() => CalledPort::main(0),
+            Port::Main => CalledPort::main(self.main_port),
+            _ => CalledPort::other(self.number(port)),
+        }
     }
 
     pub(super) fn is_http(&self, port: Port, rules: &Rules) -> bool {
@@ -316,15 +321,16 @@ impl Inbound {
             (own.id(), &peer, stream.peer_certificates()),
             session_secret(&stream),
         );
+        let max_headers_kb = rules.settings.max_headers_kb.filter(|_| port.is_main);
         let server = Server {
             handler: Arc::new(handler),
             client: Arc::new(self.client(&stream, caller, peer)),
             counters: Arc::clone(&self.counters),
             tasks: self.tasks.clone(),
-            head_max: rules.settings.max_headers_kb.map_or(HEAD_MAX, |limit| limit as usize * 1024),
+            head_max: max_headers_kb.map_or(HEAD_MAX, |limit| limit as usize * 1024),
         };
 
-        let refusing = pin!(self.refusing_requests(port, rules.settings.max_headers_kb));
+        let refusing = pin!(self.refusing_requests(port, max_headers_kb));
         let ended = pin!(self.ended());
         // The connection may outlive many rules and certificates.
         drop((rules, own));
@@ -354,8 +360,9 @@ impl Inbound {
     async fn refusing_requests(&self, port: CalledPort, max_headers_kb: Option<u32>) {
         // Callers pool a connection indefinitely. It retains its first limit, and would reach a port that no Service
         // names any more.
-        let is_outdated =
-            |rules: &Rules| rules.settings.max_headers_kb != max_headers_kb || !(port.is_main || rules.is_http(port));
+        let is_outdated = |rules: &Rules| {
+            if port.is_main { rules.settings.max_headers_kb != max_headers_kb } else { !rules.is_http(port) }
+        };
 
         tokio::select! {
             () = self.intentions.until(is_outdated) => {}

@@ -117,7 +117,10 @@ impl Authorizer {
             head.extensions.insert(PeerCall { peer: Arc::clone(peer), caller: caller.ok_or(Failure::Denied)? });
         }
 
-        client_cert::forward(&mut head.headers, element.filter(|_| rules.settings.forwards_client_cert));
+        // As at a main port with gRPC, where the header would use up much of the limit for metadata.
+        let is_other_grpc = !self.port.is_main && crate::request_field::is_grpc(&head.headers);
+        let is_forwarded = rules.settings.forwards_client_cert && !is_other_grpc;
+        client_cert::forward(&mut head.headers, element.filter(|_| is_forwarded));
         Ok(())
     }
 

@@ -42,9 +42,9 @@ pub(super) fn start_for_unheard(dialer: &Dialer, backend: &Backend) {
     }
 }
 
-/// Closes the pooled connections to `endpoint` if its proxy does not respond to a probe at once.
-pub(super) fn renew_unless_responsive(dialer: &Dialer, target: &TargetId, endpoint: &Arc<Endpoint>) {
-    if !endpoint.pool().begin_verification() {
+/// Closes the pooled connections to `port` of `endpoint` if its proxy does not respond to a probe at once.
+pub(super) fn renew_unless_responsive(dialer: &Dialer, target: &TargetId, endpoint: &Arc<Endpoint>, port: Option<u16>) {
+    if !endpoint.http_pool(port).begin_verification() {
         return;
     }
     let Ok(hello) = dialer.hello_to(target, None, None) else { return };
@@ -54,7 +54,7 @@ pub(super) fn renew_unless_responsive(dialer: &Dialer, target: &TargetId, endpoi
     dialer.tasks.spawn(async move {
         let probed = timeout(HEDGE_DELAY, prober.probe(endpoint.address(), hello, HEDGE_DELAY)).await;
         if !matches!(probed, Ok(Ok(()))) {
-            endpoint.pool().renew();
+            endpoint.http_pool(port).renew();
         }
     });
 }

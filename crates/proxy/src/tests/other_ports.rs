@@ -282,7 +282,9 @@ async fn other_protocols_and_tunnels_pass_a_port_that_declares_http() {
     let ports = Ports::start(1).await;
     ports.publish(Vec::new(), None);
 
-    for line in ["\u{16}\u{3}\u{1} HTTP/1.1", "CONNECT example.test:443 HTTP/1.1"] {
+    for line in
+        ["\u{16}\u{3}\u{1} HTTP/1.1", "CONNECT example.test:443 HTTP/1.1", "GET http://example.test/a/../b HTTP/1.1"]
+    {
         let body = request(&mut ports.connect(ADMIN, true).await, line).await;
         assert_eq!(body, Some(format!("admin-1: {line}.")));
     }

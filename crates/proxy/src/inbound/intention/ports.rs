@@ -1,7 +1,7 @@
 //! The rules at each of a service's ports.
 //!
 //! Invariants
-//! - A source with ports is denied at all others, whatever a wildcard or the default policy allows.
+//! - Where an intention with ports decides, its source is denied at all others, whatever a later one or the default allows.
 //! - Permissions without ports reach only the main port, also where another port has HTTP.
 //! - Names are resolved at each decision, so a change of the pod's ports applies like a change of the intentions.
 

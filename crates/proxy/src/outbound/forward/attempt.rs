@@ -315,7 +315,7 @@ impl Forward<'_> {
             // Behind a load balancer, a probe may reach another gateway than the pooled connections do.
             endpoint.http_pool(self.connector.port).renew();
         } else {
-            probe::renew_unless_responsive(self.connector.dialer, &target.id, endpoint);
+            probe::renew_unless_responsive(self.connector.dialer, &target.id, endpoint, self.connector.port);
         }
     }
 
