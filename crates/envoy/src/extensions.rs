@@ -136,7 +136,7 @@ mod tests {
         {
             let arguments = json!({"ProxyType": "connect-proxy", "Listener": direction, "Script": "-- nothing"});
             let snapshot = with(json!({"Name": "builtin/lua", "Required": true, "Arguments": arguments}));
-            assert_eq!(check(&snapshot), Ok(()));
+            assert_eq!(unusable(&snapshot).len(), 0);
             let listeners = listeners::listeners(&snapshot);
             assert_eq!(filters(&listeners[0]), inbound);
             assert_eq!(filters(&listeners[1]), outbound);

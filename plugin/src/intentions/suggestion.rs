@@ -266,8 +266,8 @@ mod tests {
         let suggestion = run("Kubernetes", false, [rows, intentions, resources]);
         let specs: Vec<_> = suggestion.manifests.iter().map(|it| (&it["metadata"]["name"], &it["spec"])).collect();
         let api = json!({"destination": {"name": "api"}, "sources": [
-            {"name": "old", "action": "allow"}, {"name": "web", "action": "allow"},
-            {"name": "web", "namespace": "blog", "action": "allow"}]});
+            {"name": "old", "action": "allow"}, {"name": "web", "namespace": "blog", "action": "allow"},
+            {"name": "web", "action": "allow"}]});
         let db = json!({"destination": {"name": "db"}, "sources": [{"name": "api", "action": "allow"}]});
         assert_eq!(specs, [(&json!("db"), &api), (&json!("db-2"), &db)]);
         assert_eq!((suggestion.unused, suggestion.warnings.len()), (vec!["old => api".to_owned()], 0));

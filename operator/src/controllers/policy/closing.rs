@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::entry::{self, intentions_json, sources_json};
 use super::resource::{Desired, Problem};
 use super::salvage::NO_KEYS;
-use super::{guards, mesh_restrictions, peer_sources};
+use super::{guards, mesh_restrictions, peer_sources, wildcards};
 
 const MODE: &str = "MutualTLSMode";
 const KEYS: &str = "JSONWebKeySet";
@@ -54,9 +54,16 @@ impl Closing {
         (closing.is_some() || is_applied).then(|| Self { body: salvaged.to_owned(), effect })
     }
 
-    /// For invalid intentions of which no source can be read, so that they allow none of the `stored` ones.
-    pub(super) fn without_sources(stored: &str) -> Option<Self> {
-        Some(Self { body: entry::with_denied(stored, |_| true)?, effect: "the stored sources are denied" })
+    /// For invalid intentions of which no source can be read, so that they allow none of those that they have `stored`.
+    /// `merge` adds the current sources of the namespace's wildcard.
+    pub(super) fn without_sources(
+        name: &str,
+        stored: &str,
+        merge: impl FnOnce(String) -> Option<String>,
+    ) -> Option<Self> {
+        let denied = entry::with_denied(stored, |source| wildcards::origin(source, name).destination == name)?;
+
+        Some(Self { body: merge(denied)?, effect: "its stored sources are denied" })
     }
 
     /// For an entry that the servers reject, usually because of the service's protocol.

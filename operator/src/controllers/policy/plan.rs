@@ -389,13 +389,12 @@ impl<'a> Planner<'a> {
         let is_writable = inputs.stored(kind, target).is_none() || inputs.owner(kind, target).is_some();
         let desired = self.desired_body(valid).filter(|_| is_writable);
         let close = if problem.needs_an_edit() { Closing::invalid } else { Closing::over_budget };
-        let stored = inputs.own_body(kind, target);
-        let closing = match desired {
-            Some(body) => close(kind, target, &body, stored),
-            None if kind == Kind::ServiceIntentions && problem.needs_an_edit() => {
-                stored.and_then(Closing::without_sources)
-            }
-            None => None,
+        let has_sources =
+            valid.desired.as_ref().is_ok_and(|valid| valid.body.is_some() || !valid.peer_sources.is_empty());
+        let closing = if kind == Kind::ServiceIntentions && problem.needs_an_edit() && !has_sources {
+            self.closing_without_sources(resource)
+        } else {
+            desired.and_then(|body| close(kind, target, &body, inputs.own_body(kind, target)))
         };
         let Some(closing) = closing else { return self.plan.settled.push((resource, Err(problem))) };
 
@@ -405,6 +404,19 @@ impl<'a> Planner<'a> {
         if !inputs.is_stored(kind, target, &entry) {
             self.plan.writes.push(inputs.write(kind, target, entry, Origin::Expansion));
         }
+    }
+
+    /// `None` if the stored entry is not that of `resource`, which then has removed nothing.
+    fn closing_without_sources(&self, resource: &Resource) -> Option<Closing> {
+        let (kind, target, owner) = (resource.kind, resource.target.as_str(), resource.id());
+        let stored = self.inputs.own_body(kind, target).filter(|_| self.inputs.owner(kind, target) == Some(&owner))?;
+
+        Closing::without_sources(target, stored, |denied| match &self.intentions {
+            Some(intentions) if namespace_of(target).is_none() => {
+                Some(intentions.without(target, Some(&denied), Some(&owner))?.body)
+            }
+            _ => Some(denied),
+        })
     }
 
     /// Plans the intentions of the destinations that have no accepted resource.

@@ -133,7 +133,8 @@ async fn stored_wildcard_outlasts_a_bad_update_and_a_lost_server_and_yields_to_a
 
     cluster.servers.state().entries.retain(|path, _| path.ends_with("shop_*"));
     assert_eq!(cluster.sync().await, [""; 0], "no server reports the feature");
-    cluster.apply(ServiceIntentions, "shop/all", &intentions("name: '*'", "{name: 'we*', action: allow}"));
+    let with_mistake = "{name: '*', action: allow}, {name: 'we*', action: allow}";
+    cluster.apply(ServiceIntentions, "shop/all", &intentions("name: '*'", with_mistake));
     assert_eq!(cluster.sync().await, [""; 0]);
     assert_eq!(cluster.sources("shop_*"), "+shop_*");
 

@@ -90,7 +90,10 @@ async fn new_leader_writes_nothing_while_its_caches_are_empty_or_the_pods_restar
 #[tokio::test]
 async fn rejected_resource_keeps_its_sources_while_the_other_changes() {
     let by_request = "{name: web, permissions: [{action: allow, http: {methods: [GET]}}]}";
-    for (update, problem) in [("{name: 'we*', action: allow}", "Invalid"), (by_request, "ConsulAgentError")] {
+    // The invalid one has no source that can be read, so what it has stored is denied.
+    for (update, problem, writes, expected) in
+        [("{name: 'we*', action: allow}", "Invalid", 1, "-blog_web"), (by_request, "ConsulAgentError", 0, "+blog_web")]
+    {
         let mut cluster = open_shop().await;
         cluster.apply(
             ServiceIntentions,
@@ -99,11 +102,11 @@ async fn rejected_resource_keeps_its_sources_while_the_other_changes() {
         );
         cluster.sync().await;
         cluster.apply(ServiceIntentions, "shop/api", &intentions("name: api", update));
-        assert_eq!(cluster.sync().await, [""; 0]);
+        assert_eq!(cluster.sync().await.len(), writes);
         cluster.api.lose(&path(ServiceIntentions, "shop/all"));
         cluster.sync().await;
         cluster.assert_synced(ServiceIntentions, "shop/api", problem);
-        assert_eq!(cluster.sources("shop_api"), "+blog_web", "a deleted wildcard grants nothing");
+        assert_eq!(cluster.sources("shop_api"), expected, "a deleted wildcard grants nothing");
     }
     let mut cluster = open_shop().await;
     cluster.apply(ServiceIntentions, "shop/all", &intentions(ALL, by_request));
