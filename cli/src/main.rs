@@ -13,6 +13,7 @@
 //! - Output holds no control characters from other users, except in the values that `kv get` prints.
 //! - A secret passed as input is never printed.
 
+#[cfg(target_os = "linux")]
 mod allocator;
 mod api;
 mod arguments;
@@ -53,6 +54,7 @@ fn main() -> ExitCode {
         eprintln!("{}: {error}", key_exchange::VARIABLE);
         return ExitCode::FAILURE;
     }
+    #[cfg(target_os = "linux")]
     lictor_proxy::io::set_allocator_purge(allocator::purge);
     if commands::plugin::is_kubectl_call() {
         return report(commands::plugin::run());

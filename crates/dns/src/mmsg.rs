@@ -6,15 +6,19 @@
 //! - A packet that fails to send does not block the others.
 //! - On a wildcard socket, a response is sent from the address that was queried: clients reject any other source.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::net::IpAddr;
-use std::os::fd::AsRawFd;
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has the system calls that use these"))]
 
-use nix::cmsg_space;
-use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
-use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg, sendmmsg, setsockopt,
-    sockopt,
+use std::io;
+use std::net::IpAddr;
+#[cfg(target_os = "linux")]
+use std::{io::IoSlice, io::IoSliceMut, os::fd::AsRawFd};
+
+use nix::sys::socket::{ControlMessageOwned, SockaddrStorage};
+#[cfg(target_os = "linux")]
+use nix::{
+    cmsg_space,
+    libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo},
+    sys::socket::{ControlMessage, MsgFlags, MultiHeaders, recvmmsg, sendmmsg, setsockopt, sockopt},
 };
 use socket2::Socket;
 use tokio::io::Interest;
@@ -28,6 +32,7 @@ pub(crate) const QUERY_BYTES_MAX: usize = 4096;
 const RETAINED_BYTES_MAX: usize = 4096;
 
 /// Enables packet info on a wildcard socket, so that the kernel reports each packet's destination address.
+#[cfg(target_os = "linux")]
 pub(crate) fn enable_packet_info(socket: &Socket, bound: IpAddr) -> io::Result<()> {
     match bound {
         IpAddr::V4(address) if address.is_unspecified() => setsockopt(socket, sockopt::Ipv4PacketInfo, &true)?,
@@ -35,6 +40,11 @@ pub(crate) fn enable_packet_info(socket: &Socket, bound: IpAddr) -> io::Result<(
         _ => {}
     }
     Ok(())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn enable_packet_info(_: &Socket, _: IpAddr) -> io::Result<()> {
+    Err(lictor_runtime::needs_linux("serving DNS"))
 }
 
 /// The sender of a packet.
@@ -75,6 +85,12 @@ impl ReceiveBatch {
         }
     }
 
+    #[cfg(not(target_os = "linux"))]
+    fn take(&mut self, _: &UdpSocket) -> io::Result<()> {
+        Err(lictor_runtime::needs_linux("serving DNS"))
+    }
+
+    #[cfg(target_os = "linux")]
     fn take(&mut self, socket: &UdpSocket) -> io::Result<()> {
         self.packets.clear();
         let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(PACKETS_MAX, Some(cmsg_space!(in6_pktinfo)));
@@ -171,7 +187,13 @@ impl SendBatch {
         });
     }
 
+    #[cfg(not(target_os = "linux"))]
+    fn give(&self, _: &UdpSocket, _: usize) -> io::Result<usize> {
+        Err(lictor_runtime::needs_linux("serving DNS"))
+    }
+
     /// Sends the run of packets that share the first one's source address, since one call can set only one.
+    #[cfg(target_os = "linux")]
     fn give(&self, socket: &UdpSocket, from: usize) -> io::Result<usize> {
         let source = self.sources[from];
         let alike = self.sources[from..].iter().take(PACKETS_MAX).take_while(|it| **it == source).count();

@@ -35,7 +35,6 @@ use lictor_rpc::limits::fair_queue::Source;
 use lictor_runtime::transport::{Boxed, Duplex};
 use lictor_runtime::{AcceptFailures, Stream, Tasks, Within};
 use parking_lot::Mutex;
-use socket2::SockRef;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -61,6 +60,7 @@ const DRAIN_LIMIT: Duration = Duration::from_secs(1);
 const CONNECTIONS_MAX: usize = 16_384;
 /// `TCP_NOTSENT_LOWAT`. By default the kernel buffers megabytes and reports the socket writable only after a third has
 /// drained, so a slow reader would look stalled.
+#[cfg(target_os = "linux")]
 const UNSENT_BYTES: u32 = 256 * 1024;
 /// Buffer size of an in-process connection.
 const WITHIN_BYTES: usize = 64 * 1024;
@@ -138,7 +138,8 @@ impl HttpListener {
         let socket = lictor_runtime::listen(address)
             .map_err(|error| io::Error::new(error.kind(), format!("cannot listen for HTTP on {address}: {error}")))?;
         // Accepted sockets inherit this option. The server also works without it.
-        if let Err(error) = SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES) {
+        #[cfg(target_os = "linux")]
+        if let Err(error) = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES) {
             tracing::debug!(%error, %address, "failed to set TCP_NOTSENT_LOWAT");
         }
         Ok(Self { socket, tls })

@@ -15,7 +15,6 @@ use std::path::Path;
 use std::thread;
 
 pub use install::{InstallError, Installer};
-use rustix::process::Uid;
 use serde_json::{Value, json};
 
 use crate::{CONFIG_ANNOTATION, Error, RedirectConfig, enter_network_namespace};
@@ -80,9 +79,17 @@ fn add(request: &Request<'_>, config: &Value, version: &str) -> Result<String, (
     Ok(Value::Object(result).to_string())
 }
 
+#[cfg(not(target_os = "linux"))]
+fn check(_: &RedirectConfig) -> Result<(), Error> {
+    Err(Error::Probe(lictor_runtime::needs_linux("the CNI plugin")))
+}
+
+#[cfg(target_os = "linux")]
 fn check(config: &RedirectConfig) -> Result<(), Error> {
+    let user = rustix::process::Uid::from_raw_unchecked(config.proxy_uid);
+
     // Linux keeps credentials per thread, and this thread ends after the probe.
-    rustix::thread::set_thread_uid(Uid::from_raw_unchecked(config.proxy_uid)).map_err(|it| Error::Probe(it.into()))?;
+    rustix::thread::set_thread_uid(user).map_err(|error| Error::Probe(error.into()))?;
     crate::verify(config)
 }
 

@@ -22,7 +22,6 @@ mod rules;
 mod tests;
 
 use std::fs::File;
-use std::os::fd::AsFd;
 use std::path::Path;
 
 pub use config::{
@@ -33,7 +32,6 @@ pub use error::Error;
 use hold::Holds;
 pub use probe::{RULES_MISSING_EXIT_CODE, verify};
 use rules::Rules;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// The kernel interface that holds the rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +74,17 @@ pub fn apply(config: &RedirectConfig) -> Result<Backend, Error> {
 /// # Errors
 /// `path` is not a network namespace, or the caller lacks `CAP_SYS_ADMIN`.
 pub fn enter_network_namespace(path: &Path) -> std::io::Result<()> {
-    let namespace = File::open(path)?;
-    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+    enter(&File::open(path)?)
+}
+
+#[cfg(target_os = "linux")]
+fn enter(namespace: &File) -> std::io::Result<()> {
+    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+    Ok(move_into_link_name_space(std::os::fd::AsFd::as_fd(namespace), Some(LinkNameSpaceType::Network))?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn enter(_: &File) -> std::io::Result<()> {
+    Err(lictor_runtime::needs_linux("a network namespace"))
 }

@@ -3,9 +3,13 @@
 //! Headers use the host's byte order; integers in attributes are big-endian. Constants are those of
 //! `linux/netlink.h` and `linux/netfilter/nfnetlink.h`.
 
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has the system calls that use these"))]
+
 use std::io;
 
+#[cfg(target_os = "linux")]
 use rustix::io::Errno;
+#[cfg(target_os = "linux")]
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 
 pub(crate) const NLM_F_CREATE: u16 = 0x400;
@@ -56,7 +60,13 @@ pub(crate) struct Message {
     pub(crate) attributes: Attributes,
 }
 
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn commit(_: &[Message]) -> io::Result<()> {
+    Err(lictor_runtime::needs_linux("nftables"))
+}
+
 /// Commits the messages as one transaction, and returns the kernel's first error.
+#[cfg(target_os = "linux")]
 pub(crate) fn commit(messages: &[Message]) -> io::Result<()> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::NETFILTER))?;
     // The kernel processes the batch inside `send`, so every reply is queued when it returns.

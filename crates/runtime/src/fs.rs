@@ -335,9 +335,9 @@ impl File for RealFile {
     }
 
     fn forget_cached(&self) {
-        use rustix::fs::{Advice, fadvise};
         // Best-effort: on failure, reads use the page cache.
-        let _ = fadvise(&self.0, 0, None, Advice::DontNeed);
+        #[cfg(target_os = "linux")]
+        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
     }
 
     fn is_unlinked(&self) -> bool {

@@ -40,3 +40,10 @@ pub use transport::{PeerIdentity, Stream, Transport, Within};
 
 #[doc(hidden)]
 pub use compat::*;
+
+/// The error of a `feature` that other systems lack. Only the clients run there: the CLI and the kubectl plugin.
+#[cfg(not(target_os = "linux"))]
+#[doc(hidden)]
+pub fn needs_linux(feature: &str) -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::Unsupported, format!("{feature} needs Linux"))
+}

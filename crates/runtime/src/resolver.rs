@@ -20,7 +20,7 @@ use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::op::Query;
 use hickory_resolver::proto::rr::{Name, RecordType};
-use hickory_resolver::system_conf::parse_resolv_conf;
+use hickory_resolver::system_conf;
 use hickory_resolver::{Hosts, TokioResolver};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -127,7 +127,12 @@ impl Names {
     }
 
     fn build_from(&self, resolv_conf: &[u8]) -> Result<Lookup, NetError> {
-        let (config, mut options) = parse_resolv_conf(resolv_conf)?;
+        #[cfg(not(target_vendor = "apple"))]
+        let (config, mut options) = system_conf::parse_resolv_conf(resolv_conf)?;
+        // There the file only mirrors the system's settings, and the library has no parser for it.
+        #[cfg(target_vendor = "apple")]
+        let ((config, mut options), _) = (system_conf::read_system_conf()?, resolv_conf);
+
         // They are read here.
         options.use_hosts_file = ResolveHosts::Never;
         options.ip_strategy = LookupIpStrategy::Ipv4AndIpv6;

@@ -3,10 +3,13 @@
 //! `sock_diag(7)` visits only listening sockets. `/proc/net/tcp` visits every connection of the node, so it is the
 //! fallback for kernels without that interface.
 
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has the system calls that use these"))]
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use lictor_pod::listeners::Listener;
+#[cfg(target_os = "linux")]
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 
 /// Maximum listeners. Sockets that share an address count once.
@@ -38,6 +41,12 @@ pub(crate) fn list() -> io::Result<Vec<Listener>> {
     by_netlink().ok().filter(|listeners| !listeners.is_empty()).map_or_else(by_procfs, Ok).and_then(complete)
 }
 
+#[cfg(not(target_os = "linux"))]
+fn by_netlink() -> io::Result<Vec<Listener>> {
+    Err(lictor_runtime::needs_linux("listing sockets"))
+}
+
+#[cfg(target_os = "linux")]
 fn by_netlink() -> io::Result<Vec<Listener>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     let (mut listeners, mut reply) = (Vec::new(), [0; REPLY_MAX]);

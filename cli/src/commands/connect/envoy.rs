@@ -10,9 +10,8 @@ mod tags;
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -20,7 +19,6 @@ use std::process::Command;
 use clap::{Args, Subcommand};
 use lictor_client::{ClientError, encode_path};
 use lictor_types::service::KIND_CONNECT_PROXY;
-use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 
 use super::proxy::{find_registered, resolved};
@@ -320,9 +318,20 @@ fn prometheus(flags: &PrometheusFlags) -> Result<Prometheus, Failure> {
     Ok(Prometheus { path: flags.prometheus_scrape_path.clone(), backend, tls })
 }
 
+#[cfg(not(target_os = "linux"))]
+fn write_memfd(_: &[u8]) -> io::Result<(File, String)> {
+    Err(lictor_runtime::needs_linux("starting Envoy without -bootstrap"))
+}
+
 /// Writes the configuration to a memfd that survives `exec`, and returns it with its path. It is freed on the last
 /// close.
+#[cfg(target_os = "linux")]
 fn write_memfd(configuration: &[u8]) -> io::Result<(File, String)> {
+    use std::io::Write;
+    use std::os::fd::AsRawFd;
+
+    use rustix::fs::{MemfdFlags, memfd_create};
+
     const NAME: &str = "envoy";
     // Some systems require `NOEXEC_SEAL`, which Linux before 6.3 rejects.
     let file = memfd_create(NAME, MemfdFlags::NOEXEC_SEAL).or_else(|_| memfd_create(NAME, MemfdFlags::empty()))?;

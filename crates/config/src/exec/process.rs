@@ -87,12 +87,22 @@ impl Programs {
         // `no_new_privs` is per thread, irreversible and inherited by children, so set it on a throwaway thread.
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("program-start".into()).spawn_scoped(scope, || {
-                rustix::thread::set_no_new_privs(true)?;
+                forbid_new_privileges()?;
                 command.spawn()
             })?;
             thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that spawns the process panicked")))
         })
     }
+}
+
+#[cfg(target_os = "linux")]
+fn forbid_new_privileges() -> io::Result<()> {
+    Ok(rustix::thread::set_no_new_privs(true)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn forbid_new_privileges() -> io::Result<()> {
+    Err(lictor_runtime::needs_linux("running a program without new privileges"))
 }
 
 /// Kills a child and its process group. The caller must still reap it.

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(target_os = "linux")]
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -149,6 +150,7 @@ impl Target {
         let socket = if self.address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         if let Some(source) = self.source {
             // Best-effort. Without it `bind` picks the port, and cannot reuse one in TIME_WAIT as `connect` can.
+            #[cfg(target_os = "linux")]
             let _ = setsockopt(&socket, sockopt::IpBindAddressNoPort, &true);
             socket.bind(SocketAddr::new(source, 0))?;
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use lictor_runtime::Tasks;
-use socket2::{SockFilter, SockRef, TcpKeepalive};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::io::workers::Workers;
@@ -32,23 +32,38 @@ pub const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(I
 /// Enables `TCP_NODELAY`, and keepalive in place of an idle timeout. Limits the unsent bytes.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    // Some sandboxes lack the option.
-    let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES);
+    limit_unsent(stream, UNSENT_BYTES);
 
     let keepalive =
         TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_TRIES);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
+/// Limits the bytes that `stream` queues beyond those in flight.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables, reason = "the option is Linux's"))]
+pub(super) fn limit_unsent(stream: &TcpStream, bytes: u32) {
+    // Some sandboxes lack the option.
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(stream).set_tcp_notsent_lowat(bytes);
+}
+
 /// Fails the connection when sent bytes stay unacknowledged for `limit`, which otherwise takes a quarter of an hour.
 /// The kernel also applies it to a peer that does not read.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables, reason = "the option is Linux's"))]
 pub(crate) fn limit_unacknowledged(stream: &TcpStream, limit: Option<Duration>) {
     // Best-effort, as keepalive is.
+    #[cfg(target_os = "linux")]
     let _ = SockRef::from(stream).set_tcp_user_timeout(limit);
 }
 
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn ignore_new_connections(_: &TcpListener) {}
+
 /// Drops each SYN, which its sender repeats later. The connections in the backlog can still be accepted.
+#[cfg(target_os = "linux")]
 pub(crate) fn ignore_new_connections(listener: &TcpListener) {
+    use socket2::SockFilter;
+
     // Classic BPF, on the TCP header.
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_SET: u16 = 0x45;
@@ -164,10 +179,17 @@ pub fn bind_each_family<T>(
 }
 
 /// The address that the peer dialled, or `None` if no rule has redirected the connection.
+#[cfg(target_os = "linux")]
 pub fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
     let (local, socket) = (stream.local_addr().ok()?, SockRef::from(stream));
     let original = if local.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
     original.ok()?.as_socket().filter(|original| (original.ip(), original.port()) != (local.ip(), local.port()))
+}
+
+/// No rule redirects a connection outside Linux.
+#[cfg(not(target_os = "linux"))]
+pub fn original_destination(_: &TcpStream) -> Option<SocketAddr> {
+    None
 }
 
 /// A socket that is bound but not listening, so connections are refused immediately.

@@ -7,23 +7,26 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use nix::sys::socket::setsockopt;
-use nix::{libc, setsockopt_impl, sockopt_impl};
+#[cfg(target_os = "linux")]
+use nix::{libc, setsockopt_impl, sockopt_impl, sys::socket::setsockopt};
 use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
 use super::memory;
-use super::socket::UNSENT_BYTES;
+use super::socket::{UNSENT_BYTES, limit_unsent};
 
 /// The bytes between two reviews of a socket. The kernel grows a buffer by a multiple of what was read.
 const REVIEW_BYTES: u32 = 128 * 1024;
 /// Replaces [`UNSENT_BYTES`] while the budget is used up.
 const TIGHT_UNSENT_BYTES: u32 = 16 * 1024;
 /// From Linux 5.14.
+#[cfg(target_os = "linux")]
 const SO_BUF_LOCK: libc::c_int = 72;
+#[cfg(target_os = "linux")]
 const SOCK_RCVBUF_LOCK: usize = 2;
 
+#[cfg(target_os = "linux")]
 sockopt_impl!(BufferLock, SetOnly, libc::SOL_SOCKET, SO_BUF_LOCK, usize);
 
 /// The sizes of the receive buffers that may be full.
@@ -84,9 +87,7 @@ impl SocketShare {
         let is_tight = budget().is_some_and(|budget| BACKLOG.load(Ordering::Relaxed) > budget / 2);
 
         if std::mem::replace(&mut self.is_tight, is_tight) != is_tight {
-            // Some sandboxes lack the option.
-            let _ =
-                SockRef::from(socket).set_tcp_notsent_lowat(if is_tight { TIGHT_UNSENT_BYTES } else { UNSENT_BYTES });
+            limit_unsent(socket, if is_tight { TIGHT_UNSENT_BYTES } else { UNSENT_BYTES });
         }
     }
 
@@ -101,6 +102,7 @@ impl SocketShare {
         let is_locked = self.size as usize >= share;
         if std::mem::replace(&mut self.is_locked, is_locked) != is_locked {
             // An older kernel leaves the socket to the memory guard.
+            #[cfg(target_os = "linux")]
             let _ = setsockopt(socket, BufferLock, &if is_locked { SOCK_RCVBUF_LOCK } else { 0 });
         }
     }

@@ -10,7 +10,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use lictor_config::process::{self, Programs};
 use parking_lot::Mutex;
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::Pid;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::unix::pipe;
@@ -79,6 +79,17 @@ impl Drop for Running {
     }
 }
 
+/// A descriptor that becomes readable when the process exits.
+#[cfg(target_os = "linux")]
+fn exit_descriptor(id: Pid) -> io::Result<OwnedFd> {
+    Ok(rustix::process::pidfd_open(id, rustix::process::PidfdFlags::empty())?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn exit_descriptor(_: Pid) -> io::Result<OwnedFd> {
+    Err(lictor_runtime::needs_linux("a script check"))
+}
+
 /// Runs the command `arguments` with the privileges in `programs`. Stdout and stderr are streamed into `tail`, so
 /// partial output is available if the run is cancelled.
 pub(super) async fn run(arguments: &[String], programs: Programs, tail: &Mutex<Tail>) -> Result<ExitStatus, String> {
@@ -90,7 +101,7 @@ pub(super) async fn run(arguments: &[String], programs: Programs, tail: &Mutex<T
     let started = tokio::task::spawn_blocking(move || start(&arguments, programs)).await;
     let (running, output) = started.map_err(io::Error::other).and_then(|started| started).map_err(failed)?;
     let id = running.id().ok_or_else(|| format!("{program:?} has no process id"))?;
-    let end = pidfd_open(id, PidfdFlags::empty()).map_err(|error| failed(error.into()))?;
+    let end = exit_descriptor(id).map_err(failed)?;
     #[expect(
         deprecated,
         reason = "the replacement is unsafe; this value owns its descriptor, as the replacement requires"

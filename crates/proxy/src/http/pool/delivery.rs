@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-use nix::libc;
-use nix::sys::socket::getsockopt;
-use nix::sys::socket::sockopt::GetStruct;
 use tokio::net::TcpStream;
 
 /// A host is silent after this many retransmission timeouts in a row, which scale with the round trip time.
@@ -22,10 +19,22 @@ const UNACKED: usize = 24;
 const LAST_DATA_RECV: usize = 52;
 const LAST_ACK_RECV: usize = 56;
 
-#[derive(Clone, Copy)]
-struct TcpInfo;
+#[cfg(target_os = "linux")]
+fn tcp_info(socket: &TcpStream) -> Option<Info> {
+    use nix::libc;
+    use nix::sys::socket::sockopt::GetStruct;
 
-nix::getsockopt_impl!(TcpInfo, libc::IPPROTO_TCP, libc::TCP_INFO, Info, GetStruct<Info>);
+    #[derive(Clone, Copy)]
+    struct TcpInfo;
+    nix::getsockopt_impl!(TcpInfo, libc::IPPROTO_TCP, libc::TCP_INFO, Info, GetStruct<Info>);
+
+    nix::sys::socket::getsockopt(socket, TcpInfo).ok()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn tcp_info(_: &TcpStream) -> Option<Info> {
+    None
+}
 
 /// What has become of the bytes that were written to a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,13 +53,13 @@ fn field(info: &Info, at: usize) -> u32 {
 
 /// Whether the peer has sent data recently.
 pub(super) fn is_receiving(socket: &TcpStream) -> bool {
-    getsockopt(socket, TcpInfo).is_ok_and(|info| Duration::from_millis(field(&info, LAST_DATA_RECV).into()) < RECENT)
+    tcp_info(socket).is_some_and(|info| Duration::from_millis(field(&info, LAST_DATA_RECV).into()) < RECENT)
 }
 
 impl Delivery {
     pub(super) fn of(socket: &TcpStream) -> Self {
         // Without the option, keepalive still finds a lost host.
-        let Ok(info) = getsockopt(socket, TcpInfo) else { return Self::Acknowledged };
+        let Some(info) = tcp_info(socket) else { return Self::Acknowledged };
         let field = |at| field(&info, at);
         let since_ack = Duration::from_millis(field(LAST_ACK_RECV).into());
         // The kernel probes when it cannot send, as with a closed window or without a route.
