@@ -252,6 +252,7 @@ function aclTests({ open, get, put }) {
     assert.equal((await get(`acl/role/${role.ID}`)).Policies, undefined);
 
     await click(page, "Discard changes");
+    await page.getByRole("button", { name: "Discard changes" }).waitFor({ state: "detached" });
     await page.getByLabel("saves-added").check();
     await saveAcl(page);
     const { Description, Policies } = await get(`acl/role/${role.ID}`);

@@ -8,6 +8,7 @@ import { INSTANCES, IS_FULL, seed, TAGS, WIDE } from "./twin-data.js";
 import { pages, readPage } from "./twin-pages.js";
 
 const LIMIT_MILLIS = 30_000;
+const QUIET_FRAMES = 8;
 
 /** What an agent, or a proxy before it, does instead of responding. */
 const FAILURES = Object.entries({
@@ -87,10 +88,24 @@ const navigate = (page, path) =>
     }
   }, path);
 
-/** Reads the page once its requests have finished, and it has had time to draw them and to start the dependent ones. */
+/** Runs in the browser. Counts frames and not time, because a busy machine can take long to draw a response. */
+async function untilQuiet({ frames, limitMillis }) {
+  const deadline = performance.now() + limitMillis;
+  let quietFrames = 0;
+  while (quietFrames < frames) {
+    if (performance.now() > deadline) throw new Error("the page's requests do not finish");
+
+    const { changedAt } = window.requests;
+    // The UI starts its requests in effects, which run after a frame.
+    await new Promise((drawn) => requestAnimationFrame(() => setTimeout(drawn)));
+    const isQuiet = document.querySelector("main") && window.requests.pending === 0 && window.requests.changedAt === changedAt;
+    quietFrames = isQuiet ? quietFrames + 1 : 0;
+  }
+}
+
+/** Reads the page once its requests have finished, it has drawn them, and it starts no dependent one. */
 async function settled(page) {
-  const isSettled = () => document.querySelector("main") && window.requests.pending === 0 && performance.now() - window.requests.changedAt > 150;
-  await page.waitForFunction(isSettled);
+  await page.evaluate(untilQuiet, { frames: QUIET_FRAMES, limitMillis: LIMIT_MILLIS });
   return page.evaluate(readPage);
 }
 
