@@ -33,3 +33,27 @@ async fn run(command: Command, namespace: Option<&str>, api: &ApiFlags) -> Resul
     let report = report.map_err(|error| Failure::new(error.to_string()))?;
     Ok(Output::lines(Some(report.text).filter(|text| !text.is_empty())))
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::commands::fake::Fake;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        flags: TrafficFlags<EdgesFlags>,
+    }
+
+    #[tokio::test]
+    async fn namespace_completes_the_name_of_a_service() {
+        let fake = Fake::responding(&[]).await;
+        let flags = Cli::parse_from(["edges", "-n", "shop", "--http-addr", fake.address(), "db"]).flags;
+
+        assert!(edges(flags).await.is_err(), "the fake has no traffic");
+
+        assert!(fake.requests()[0].contains("service=shop%5Fdb"), "{:?}", fake.requests());
+    }
+}
