@@ -60,19 +60,24 @@ impl ListeningPorts {
         *self.exit_expected_until.lock() = Instant::now().checked_add(within);
     }
 
+    /// Publishes the current ports of each service.
+    pub(crate) fn publish(&self, services: &[(Inbound, watch::Sender<ServicePorts>)]) {
+        self.refresh();
+        for (inbound, state) in services {
+            let ports = inbound.ports.named().into_iter().chain([inbound.main_port]).filter(|port| *port != 0);
+            let (closed, open) = ports.partition(|port| self.was_closed(*port));
+            let current = ServicePorts { open, closed };
+            if *state.borrow() != current {
+                state.send_replace(current);
+            }
+        }
+    }
+
     /// Publishes the ports of each service at every check interval, until cancelled.
     pub(crate) async fn follow(self: Arc<Self>, services: Vec<(Inbound, watch::Sender<ServicePorts>)>) {
         let mut changes = self.ports.subscribe();
         loop {
-            self.refresh();
-            for (inbound, state) in &services {
-                let ports = inbound.ports.named().into_iter().chain([inbound.main_port]).filter(|port| *port != 0);
-                let (closed, open) = ports.partition(|port| self.was_closed(*port));
-                let current = ServicePorts { open, closed };
-                if *state.borrow() != current {
-                    state.send_replace(current);
-                }
-            }
+            self.publish(&services);
             if self.is_simulated {
                 // Cannot fail: `self` owns the sender.
                 let _ = changes.changed().await;

@@ -45,6 +45,8 @@ impl Shared {
         }
 
         if !services.is_empty() {
+            // A check that saw no port yet would fail, and so take a restarted sidecar's services out of the catalog's results.
+            listening.publish(&services);
             tasks.spawn(listening.follow(services));
         }
         for report in reports {
