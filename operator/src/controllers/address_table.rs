@@ -135,7 +135,7 @@ impl Publishers {
         self.needed_in.send_replace(Some(watched.names().namespace.clone()));
         // Cannot fail: `self` owns the sender.
         let ranges = self.header.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        tokio::join!(self.caches.slices.synced(), self.caches.consul_pods.synced());
+        tokio::join!(self.caches.find_earlier_exits(&self.client), self.caches.consul_pods.synced());
         // Late zones only cost a second write of the pods' rows.
         let _ = tokio::time::timeout(std::time::Duration::from_secs(2), self.caches.zones.synced()).await;
 

@@ -8,6 +8,7 @@
 //! - An update that changes no cached field wakes nobody and keeps the object's `Arc`.
 
 mod definitions;
+mod exits;
 pub(crate) mod hosts;
 mod objects;
 mod on_demand;
@@ -64,6 +65,8 @@ pub(crate) struct Caches {
     pub definitions: Cache<Definition>,
     /// Pods that passed the injector and have not terminated. Filled on the leader only.
     pub pods: Cache<CachedPod>,
+    /// The pods that have terminated, while a slice lists them. Filled on the leader only.
+    pub exits: exits::Exits,
     /// The UIDs of the pods that have a sidecar of consul-k8s. Filled on the leader only.
     pub consul_pods: Cache<String>,
     /// Filled on the leader only, while the address table, catalog sync or gateways need it.
@@ -153,6 +156,7 @@ impl Caches {
         tokio::join!(
             self.pods.follow(Api::<Pod>::all(client.clone()), config, |it| Some(it.into())),
             self.consul_pods.follow(Api::<Pod>::all(client), of_consul, ResourceExt::uid),
+            self.watch_exits(),
         );
     }
 

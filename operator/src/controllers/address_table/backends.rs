@@ -40,6 +40,11 @@ impl Backends {
         self.0.set_slice(key, slice);
     }
 
+    /// Marks the pods that had exited before the first pods and slices were set.
+    pub(crate) fn add_departed(&mut self, exited: &BTreeSet<String>) {
+        self.0.add_departed(exited);
+    }
+
     /// The Services whose endpoints may have changed since the previous call.
     pub(crate) fn take_stale(&mut self) -> BTreeSet<Key> {
         self.0.take_stale_services()

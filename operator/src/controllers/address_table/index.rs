@@ -40,7 +40,7 @@ pub(super) struct Index {
     pub routed: BTreeSet<Key>,
     /// The UIDs of the pods in the mesh of consul-k8s.
     pub consul_pods: BTreeSet<String>,
-    /// The UIDs of the pods of the mesh that have terminated, while a slice still lists them.
+    /// The UIDs of the pods that have terminated and may have been in the mesh, while a slice still lists them.
     pub departed: BTreeSet<Box<str>>,
     pub pods_by_uid: BTreeMap<Box<str>, Arc<CachedPod>>,
     /// By the name of each of their mesh services.
@@ -162,6 +162,18 @@ impl Index {
         self.invalidate_pod(pod);
     }
 
+    /// Marks the pods that had exited before this index got its pods and its slices.
+    pub(super) fn add_departed(&mut self, exited: &BTreeSet<String>) {
+        for uid in exited.iter().map(String::as_str) {
+            let slices = self.slices_by_uid.get(uid).iter().filter_map(|key| self.slices.get(key).cloned());
+            for slice in Vec::from_iter(slices) {
+                self.departed.insert(uid.into());
+                self.stale_services.insert(service_key(&slice));
+                self.invalidate_endpoints_of(&service_key(&slice));
+            }
+        }
+    }
+
     pub(super) fn set_service(&mut self, key: Key, new: Option<Arc<CachedService>>) {
         let old = self.services.remove(&key);
         // The rows of its pods have the names and protocols of its ports.
@@ -254,7 +266,7 @@ impl Index {
         pods.max_by_key(|pod| (!pod.is_terminating, pod.created_at, &pod.uid))
     }
 
-    /// Whether the pod of `endpoint` was in the mesh and has terminated. It must not pass for a pod without a sidecar.
+    /// Whether the pod of `endpoint` has terminated, and may have been in the mesh. It must not pass for a pod without a sidecar.
     pub(super) fn has_departed(&self, endpoint: &CachedEndpoint) -> bool {
         endpoint.pod_uid.as_deref().is_some_and(|uid| self.departed.contains(uid))
     }

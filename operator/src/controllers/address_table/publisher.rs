@@ -68,6 +68,10 @@ impl Publisher<'_> {
         let mut changes = stored.deletions();
         let mut has_prefetch_lists = false;
         let mut budget = Budget::new(cluster::current().budgets.address_table_mib);
+
+        self.apply(&sources, &mut index);
+        index.add_departed(&self.caches.exited_pods());
+
         while is_current() {
             self.reconciles.begin();
             self.apply(&sources, &mut index);
@@ -97,9 +101,7 @@ impl Publisher<'_> {
                 () = sleep_until(check_at) => {}
             }
             if Instant::now() >= check_at {
-                // A new index would take a terminated pod that a slice still lists for one without a sidecar.
-                let delay = if index.departed.is_empty() { Duration::ZERO } else { RESYNC_INTERVAL };
-                if Instant::now() >= resync_at + delay || stored.was_replaced().await? {
+                if Instant::now() >= resync_at || stored.was_replaced().await? {
                     break;
                 }
                 index.set_names(stored.names(external.clone()).await?);

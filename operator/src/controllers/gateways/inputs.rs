@@ -26,6 +26,8 @@ struct Inputs {
 pub(super) async fn run(context: &Context) {
     let (Caches { datacenters, namespaces, services, pods, slices, .. }, watches) = (&context.caches, &context.watches);
     tokio::join!(datacenters.synced(), namespaces.synced(), services.synced(), pods.synced(), slices.synced());
+    context.caches.find_earlier_exits(&context.client).await;
+
     let inputs = Inputs {
         sources: watches.sources.iter().map(|source| (source.kind, source.objects.updates())).collect(),
         namespaces: namespaces.updates(),
@@ -37,6 +39,7 @@ pub(super) async fn run(context: &Context) {
     let mut lists: Vec<_> = watches.sources.iter().map(|source| source.objects.changes()).collect();
     let mut definition_changes = watches.definitions.changes();
     let mut datacenter_changes = datacenters.changes();
+    let mut is_first = true;
     loop {
         context.shared.update(|state| {
             state.is_listed = watches.is_listed();
@@ -44,6 +47,11 @@ pub(super) async fn run(context: &Context) {
             inputs.apply_membership(context, state);
             inputs.apply_resources(state);
             inputs.apply_backends(state);
+            // The backends see later exits themselves.
+            if std::mem::take(&mut is_first) {
+                state.backends.add_departed(&context.caches.exited_pods());
+            }
+            state.refresh_endpoints();
         });
         tokio::select! {
             _ = select_all(lists.iter_mut().map(|changes| Box::pin(changes.next()))) => {}
@@ -128,6 +136,5 @@ impl Inputs {
             update.new.filter(is_injected).iter().for_each(|pod| state.backends.insert_pod(pod));
         }
         self.slices.take().into_iter().for_each(|(key, update)| state.backends.set_slice(key, update.new));
-        state.refresh_endpoints();
     }
 }

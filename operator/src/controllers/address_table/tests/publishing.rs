@@ -142,3 +142,26 @@ async fn routed_service_is_marked_and_a_new_leader_retains_the_mark_until_it_kno
         assert_eq!(scope.map(|it| it.to_string()), is_marked.then(|| "service/apps/web".to_owned()));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_leader_publishes_no_plain_endpoint_for_a_pod_that_exited_before_its_term() {
+    let (api, kv, caches) = (FakeApi::default(), Arc::new(Kv::default()), &Caches::default());
+    api.hold("/api/v1/namespaces/apps/pods/plain", json!({ "metadata": { "name": "plain", "uid": "2" } }));
+    let slice = serde_json::from_value(selected(8080, &[(1, true), (2, true)])).unwrap();
+    caches.pods.list_nothing();
+    caches.services.seed("apps", "web", Some(web_service(&json!({}))));
+    caches.slices.seed("apps", "web", slices::trim(&slice));
+    caches.find_earlier_exits(&api.client()).await;
+
+    let (datacenter, ranges) = (&datacenter(&api, "dc1"), &ranges());
+    let names = crate::k8s::names::Names::new(datacenter);
+    let (reconciles, warnings) = (&Reconciles::of_datacenter("publisher", BACKOFF, &names), &watch::Sender::default());
+    let servers = Servers::new(FakeServers::connector(kv.clone()), names, Credentials::default(), 1, REQUESTS);
+    let publisher = Publisher { caches, datacenter, ranges, complete_rows_max: 8, reconciles, warnings };
+    run_for(Duration::from_secs(1), publisher.sync(Stored::read(&servers).await.unwrap(), || true)).await;
+
+    let row = |address: &str| kv.value(&row_key(address.parse().unwrap())).map(|value| decode::<Row>(&value).unwrap());
+    let Some(Row::Service(ports)) = row(CLUSTER_IP) else { panic!("{:?}", row(CLUSTER_IP)) };
+    assert_eq!(ports[0].groups[0].ready, [IpAddr::from([10, 1, 0, 2])]);
+    assert_eq!((row("10.1.0.1"), row("10.1.0.2")), (None, Some(Row::PlainPod)));
+}

@@ -108,6 +108,23 @@ async fn endpoint_has_the_identity_of_its_pod_and_none_is_of_another_namespace()
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_leader_lists_no_plain_endpoint_for_a_pod_that_exited_before_its_term() {
+    let mut cluster = Cluster::with_gateway().await;
+    let endpoint = |number: u8| json!({ "addresses": [format!("10.1.0.{number}")], "targetRef": { "uid": format!("pod-{number}") } });
+    let labels = json!({ "endpointslice.kubernetes.io/managed-by": "endpointslice-controller.k8s.io" });
+    cluster.api.hold("/api/v1/namespaces/shop/pods/plain", json!({ "metadata": { "name": "plain", "uid": "pod-1" } }));
+    cluster.patch(
+        "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices/web",
+        json!({ "metadata": { "labels": labels }, "endpoints": [endpoint(1), endpoint(2)] }),
+    );
+
+    cluster.restart();
+    cluster.run(5 * SECOND).await;
+
+    assert_eq!(endpoints(&cluster), ["@10.1.0.1"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn private_key_is_sealed_and_follows_a_renewal_and_a_lost_key() {
     let (mut cluster, key) = with_https().await;
     assert_eq!(unsealed(&cluster), key);
