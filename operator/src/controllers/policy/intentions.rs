@@ -64,6 +64,16 @@ impl<'a, 's> Intentions<'a, 's> {
         }
     }
 
+    /// Expands `body` in place of the last good sources of a rejected resource. Returns whether `resource` is the
+    /// wildcard of `namespace`.
+    pub(super) fn close(&mut self, namespace: &str, resource: &Resource, body: &str) -> bool {
+        let wildcard = self.wildcards.get_mut(namespace).filter(|wildcard| wildcard.resource.id() == resource.id());
+        let Some(wildcard) = wildcard else { return false };
+
+        wildcard.sources = Some(Sources::of(body));
+        true
+    }
+
     /// The services that a wildcard has as its destination.
     pub(super) fn destinations(&self) -> impl Iterator<Item = &'s String> {
         self.wildcards.keys().flat_map(|namespace| wildcards::in_namespace(self.services, namespace))

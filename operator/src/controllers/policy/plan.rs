@@ -20,7 +20,7 @@ use super::protocols::{Declared, Protocols};
 use super::resource::{MIGRATE_ENTRY, Problem, Reason, Resource};
 use super::snapshot::{OwnerState, Snapshot};
 use super::status::stored_in;
-use super::wildcards::{in_namespace, namespace_of};
+use super::wildcards::{Sources, in_namespace, namespace_of};
 use crate::k8s::cache::CachedService;
 use crate::k8s::cluster;
 
@@ -129,6 +129,8 @@ struct Planner<'a> {
     trespassers: BTreeSet<(Kind, String)>,
     /// The targets that should have no entry, although their resource exists.
     emptied: BTreeSet<(Kind, &'a str)>,
+    /// What is expanded in place of an invalid wildcard, by its resource's ID.
+    closed_wildcards: BTreeMap<String, Closing>,
     plan: Plan<'a>,
 }
 
@@ -173,7 +175,9 @@ pub(super) fn plan(inputs: Inputs<'_>) -> Plan<'_> {
     let intentions = (datacenter.spec.naming() == Naming::Namespaced)
         .then(|| Intentions::new(services, owners, inputs.stores_wildcards));
     let (accepted, trespassers, emptied) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-    let mut planner = Planner { inputs, intentions, accepted, trespassers, emptied, plan: Plan::default() };
+    let closed_wildcards = BTreeMap::new();
+    let mut planner =
+        Planner { inputs, intentions, accepted, trespassers, emptied, closed_wildcards, plan: Plan::default() };
     let holds = |it: &Resource| match inputs.wildcard_namespace(it) {
         Some(_) => it.status.has_synced(),
         None => inputs.owner(it.kind, &it.target) == Some(&it.id()),
@@ -183,6 +187,7 @@ pub(super) fn plan(inputs: Inputs<'_>) -> Plan<'_> {
     let trespassers = decisions.iter().filter(|it| it.is_foreign_target);
     planner.trespassers = trespassers.map(|it| (it.resource.kind, it.resource.id())).collect();
     planner.add_wildcards(&decisions);
+    planner.close_expanded_wildcards(&decisions);
     let audited = inputs.audited_targets(&decisions, &holds);
     let mut invalid = Vec::new();
     for Decision { resource, verdict, .. } in decisions {
@@ -252,6 +257,21 @@ impl<'a> Inputs<'a> {
         namespace_of(&resource.target).filter(|_| applies)
     }
 
+    /// The sources to expand in place of those of the invalid `resource`, if it restricts more than it did.
+    fn expanded_closing(&self, namespace: &str, resource: &Resource) -> Option<Closing> {
+        let (kind, target) = (resource.kind, resource.target.as_str());
+        let salvaged =
+            resource.salvaged.as_deref().filter(|salvaged| check_scope(self.datacenter, salvaged).is_ok())?;
+
+        let entries = in_namespace(self.services, namespace).filter_map(|service| self.own_body(kind, service));
+        let last_good = Sources::recover_all(entries.chain(self.own_body(kind, target)), target).unexpanded();
+
+        match salvaged.body() {
+            Some(body) => Closing::invalid(kind, target, body, last_good.as_deref()),
+            None => Closing::without_sources(target, &last_good?, Some),
+        }
+    }
+
     fn write(&self, kind: Kind, target: &'a str, entry: Entry, origin: Origin<'a>) -> Write<'a> {
         let cas = self.stored(kind, target).map_or(0, |stored| stored.modify_index);
         Write { kind, target, entry, cas, origin, fallback: None, closing: None, wildcard: None, is_audited: false }
@@ -313,6 +333,25 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Closes what the invalid wildcards guard, for servers that do not store them.
+    fn close_expanded_wildcards(&mut self, decisions: &[Decision<'a>]) {
+        let inputs = self.inputs;
+        let Some(intentions) = self.intentions.as_mut().filter(|_| !inputs.stores_wildcards) else { return };
+
+        for decision in decisions.iter().filter(|decision| decision.verdict.as_ref().is_err_and(Problem::needs_an_edit))
+        {
+            let resource: &'a Resource = decision.resource;
+            let Some(namespace) = inputs.wildcard_namespace(resource) else { continue };
+            let Some(closing) = inputs.expanded_closing(namespace, resource) else { continue };
+
+            // One that was never valid has not been added. Another resource for the namespace stays.
+            intentions.add(inputs.datacenter, namespace, resource, false, None);
+            if intentions.close(namespace, resource, &closing.body) {
+                self.closed_wildcards.insert(resource.id(), closing);
+            }
+        }
+    }
+
     /// Plans the entry of an accepted resource.
     fn add_resource(&mut self, resource: &'a Resource) {
         let (inputs, kind, target) = (self.inputs, resource.kind, resource.target.as_str());
@@ -365,6 +404,10 @@ impl<'a> Planner<'a> {
     /// Closes what an invalid resource guards, unless another resource has its target.
     fn add_invalid(&mut self, resource: &'a Resource, problem: Problem) {
         let (inputs, kind, target) = (self.inputs, resource.kind, resource.target.as_str());
+        if let Some(closing) = self.closed_wildcards.get(&resource.id()).filter(|_| kind == Kind::ServiceIntentions) {
+            return self.plan.settled.push((resource, Err(closing.explain(problem))));
+        }
+
         let is_foreign = |owner: &str| {
             let other = inputs.snapshot.resource(kind, owner).filter(|_| owner != resource.id());
             other.is_some_and(|other| other.in_datacenter(inputs.datacenter).target == target)

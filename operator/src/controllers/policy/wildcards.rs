@@ -138,6 +138,13 @@ impl Sources {
         (!self.sources.is_empty()).then(|| intentions_json(&self.destination, &sources))
     }
 
+    /// Reads back what the resource with this `destination` gave to all these entries. One alone can lack sources that its
+    /// own resource overrides.
+    pub(super) fn recover_all<'a>(stored: impl Iterator<Item = &'a str>, destination: &str) -> Self {
+        let recovered = stored.filter_map(|body| Self::recover(body, destination));
+        Self { destination: destination.to_owned(), sources: recovered.flat_map(|entry| entry.sources).collect() }
+    }
+
     /// Reads back what the resource with this `destination` gave to a stored entry. `None` if that is nothing.
     pub(super) fn recover(stored: &str, destination: &str) -> Option<Self> {
         let Body { name, sources: merged } = serde_json::from_str(stored).ok()?;

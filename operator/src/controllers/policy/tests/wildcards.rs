@@ -109,14 +109,57 @@ async fn rejected_resource_keeps_its_sources_while_the_other_changes() {
         assert_eq!(cluster.sources("shop_api"), expected, "a deleted wildcard grants nothing");
     }
     let mut cluster = open_shop().await;
-    cluster.apply(ServiceIntentions, "shop/all", &intentions(ALL, by_request));
+    let restricts_nothing = format!("{ALLOW_ALL}, {{name: 'we*', action: allow}}");
+    cluster.apply(ServiceIntentions, "shop/all", &intentions(ALL, &restricts_nothing));
     cluster.apply(ServiceIntentions, "shop/api", &intentions("name: api", "{name: web, action: deny}"));
     assert_eq!(cluster.sync().await, ["PUT service-intentions/shop_api"]);
-    cluster.assert_synced(ServiceIntentions, "shop/all", "Invalid: spec.sources[0].permissions: not allowed");
+    cluster.assert_synced(ServiceIntentions, "shop/all", "Invalid: spec.sources[1]");
     assert_eq!(
         [cluster.sources("shop_api"), cluster.sources("shop_web")],
         ["+shop_api -shop_web", "+shop_api +shop_web"]
     );
+}
+
+#[tokio::test]
+async fn invalid_wildcard_denies_the_callers_that_it_may_mean_in_each_entry() {
+    let beside_all = |mistake: &str| format!("{ALLOW_ALL}, {mistake}");
+    let by_request = "{name: web, permissions: [{action: allow, http: {methods: [GET]}}]}";
+
+    for (sources, expected) in [
+        (beside_all("{name: web, action: allow}, {name: web, action: deny}"), "+shop_api -shop_web"),
+        (beside_all("{name: web, action: dney}"), "+shop_api -shop_web"),
+        (beside_all("{name: web.shop, action: deny}"), "-*"),
+        (by_request.to_owned(), "-shop_web"),
+        ("{name: 'we*', action: allow}".to_owned(), "-shop_api -shop_web"),
+    ] {
+        let mut cluster = open_shop().await;
+
+        cluster.apply(ServiceIntentions, "shop/all", &intentions(ALL, &sources));
+        cluster.sync().await;
+
+        assert_eq!([cluster.sources("shop_api"), cluster.sources("shop_web")], [expected; 2], "{sources}");
+        let synced = cluster.condition(ServiceIntentions, "shop/all", "Synced");
+        assert!(synced.starts_with("Invalid") && synced.contains("sources are denied"), "{synced}");
+        assert_eq!(cluster.sync().await, [""; 0], "{sources}");
+
+        cluster.apply(ServiceIntentions, "shop/all", &intentions(ALL, ALLOW_ALL));
+        cluster.sync().await;
+        assert_eq!(cluster.sources("shop_api"), "+shop_api +shop_web");
+    }
+}
+
+#[tokio::test]
+async fn wildcard_that_was_never_valid_closes_until_it_is_deleted_and_displaces_no_other() {
+    let invalid = intentions(ALL, "{name: web, action: dney}");
+    let mut cluster = open_shop().await;
+
+    cluster.apply(ServiceIntentions, "shop/rival", &invalid);
+    cluster.apply(ServiceIntentions, "blog/all", &invalid);
+    assert_eq!(cluster.sync().await, ["PUT service-intentions/blog_web"]);
+    assert_eq!(cluster.sources("blog_web"), "-blog_web");
+
+    cluster.api.lose(&path(ServiceIntentions, "blog/all"));
+    assert_eq!(cluster.sync().await, ["DELETE service-intentions/blog_web"]);
 }
 
 #[tokio::test]
