@@ -1,5 +1,6 @@
 //! Real Envoy sidecars and gateways configured by Lictor: inbound and outbound calls, routing and authorization.
 
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
@@ -109,7 +110,7 @@ fn terminating_gateway(envoy: &Path, directory: &Path) -> Result<(), String> {
 }
 
 /// Proxy settings take effect: exposed paths and checks, access logs, TLS versions, a prepared query upstream, and an
-/// escape-hatch listener.
+/// escape-hatch listener, which closes if Envoy rejects it with a new intention.
 fn proxy_settings(envoy: &Path, directory: &Path) -> Result<(), String> {
     const WRITTEN: &str = "hello from a listener of our own";
     let agent = DevelopmentAgent::start(&lictor(), &next_address(), directory)?;
@@ -168,6 +169,24 @@ fn proxy_settings(envoy: &Path, directory: &Path) -> Result<(), String> {
     eventually("the requests are in the access log", LOG_LIMIT, || match std::fs::read_to_string(&log) {
         Ok(text) if entries.iter().all(|it| text.contains(it)) => Ok(()),
         _ => Err(format!("{} lacks {entries:?}", log.display())),
+    })?;
+
+    // Only Envoy knows that the prefix is required. It would retain the listener that allows `web`.
+    let mut rejected = listener.clone();
+    rejected["filter_chains"][0]["filters"][0]["typed_config"]["stat_prefix"] = "".into();
+    register_api(json!({"envoy_public_listener_json": rejected.to_string()}))?;
+    let denial = json!({"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Action": "deny"}]});
+    send("PUT", "/v1/config", &denial)?;
+    wait_for_listener(sidecar, false)?;
+
+    register_api(json!({"envoy_public_listener_json": listener.to_string()}))?;
+    wait_for_listener(sidecar, true)
+}
+
+fn wait_for_listener(address: SocketAddr, is_open: bool) -> Result<(), String> {
+    eventually(if is_open { "the listener opens" } else { "the listener closes" }, LOG_LIMIT, || {
+        let connected = TcpStream::connect(address);
+        if connected.is_ok() == is_open { Ok(()) } else { Err(format!("{connected:?}")) }
     })
 }
 

@@ -5,6 +5,7 @@
 //!   and removals of resources that may still be in use go last.
 //! - At most one response per kind is unacknowledged.
 //! - A rejected resource is not resent until it changes, and does not block other resources.
+//! - Envoy retains a listener whose update it rejects. That listener is removed if the update has other guards.
 //!
 //! The protocol: <https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol>.
 
@@ -15,7 +16,7 @@ use data_encoding::HEXLOWER;
 use envoy_types::pb::envoy::service::discovery::v3::{DeltaDiscoveryRequest, DeltaDiscoveryResponse, Resource};
 use envoy_types::pb::google::protobuf::Any;
 
-use crate::{Kind, Resources};
+use crate::{Kind, Resources, guards};
 
 /// Maximum subscribed names per kind: more than any proxy needs, and few enough to bound memory.
 const NAMES_MAX: usize = 65_536;
@@ -23,6 +24,8 @@ const NAMES_MAX: usize = 65_536;
 const EVERYTHING: &str = "*";
 /// The version of a missing resource.
 const ABSENT: &str = "";
+/// Precedes the hash of the guards in a listener's version.
+const GUARDS: char = '-';
 
 /// The update order, as (kind, sends updates, sends removals). A stage starts once Envoy has ACKed the previous one.
 /// Within a stage nothing waits, because Envoy ACKs clusters only once it has their endpoints and certificates.
@@ -75,6 +78,10 @@ struct Subscription {
     refused: BTreeMap<String, String>,
     /// Names rejected in a batch. They are retried one at a time to find the invalid one.
     alone: BTreeSet<String>,
+    /// The versions that Envoy last accepted, of listeners only. Unlike `has`, they outlast a rejected batch.
+    accepted: BTreeMap<String, String>,
+    /// The listeners to remove, because Envoy has rejected their current guards.
+    closing: BTreeSet<String>,
 }
 
 struct Sent {
@@ -98,7 +105,7 @@ impl DeltaStream {
         // Handle the ACK or NACK first: a subscription change in the same message is more recent.
         let refused = match request.error_detail {
             None => {
-                subscription.takes(&request.response_nonce);
+                subscription.takes(kind, &request.response_nonce);
                 None
             }
             Some(error) => {
@@ -117,6 +124,9 @@ impl DeltaStream {
             // is waiting for them even though Envoy reports having them.
             let versions = request.initial_resource_versions.into_iter();
             let subscribed: Vec<_> = versions.filter(|(name, _)| subscription.wants(name)).collect();
+            if kind == Kind::Listener {
+                subscription.accepted.extend(subscribed.iter().cloned());
+            }
             subscription.has.extend(subscribed);
         }
         // `has` also holds unsubscribed names whose removal is still to be sent.
@@ -127,11 +137,20 @@ impl DeltaStream {
         Ok(refused)
     }
 
+    /// Whether the resource `name` is about to be removed, because Envoy has rejected a change of its guards.
+    #[doc(hidden)]
+    pub fn is_closing(&self, kind: Kind, name: &str) -> bool {
+        self.subscriptions.get(&kind).is_some_and(|subscription| subscription.closing.contains(name))
+    }
+
     /// Replaces the desired resources.
     pub fn tell(&mut self, resources: Resources) {
-        let versioned = |(name, resource): (String, Any)| (name, Versioned { version: version(&resource), resource });
-        let resources: BTreeMap<_, BTreeMap<_, _>> =
-            resources.into_iter().map(|(kind, of_it)| (kind, of_it.into_iter().map(versioned).collect())).collect();
+        let versioned = |(kind, of_kind): (Kind, BTreeMap<String, Any>)| {
+            let with_version = |(name, resource)| (name, Versioned { version: version(kind, &resource), resource });
+            (kind, of_kind.into_iter().map(with_version).collect())
+        };
+        let resources: BTreeMap<_, BTreeMap<_, _>> = resources.into_iter().map(versioned).collect();
+
         for (kind, subscription) in &mut self.subscriptions {
             let is_now = |name: &String| resources.get(kind).and_then(|of_it| of_it.get(name));
             let Subscription { refused, alone, has, .. } = subscription;
@@ -163,7 +182,11 @@ impl DeltaStream {
         let nothing = BTreeMap::new();
         let of_kind = self.resources.as_ref()?.get(&kind).unwrap_or(&nothing);
         let subscription = self.subscriptions.get_mut(&kind).filter(|it| it.unacknowledged.is_none())?;
-        let versions = subscription.due(of_kind, sets, removes);
+        // Alone, so that Envoy cannot reject the removal for another listener.
+        let versions = match subscription.closing.pop_first() {
+            Some(name) => BTreeMap::from([(name, ABSENT.to_owned())]),
+            None => subscription.due(of_kind, sets, removes),
+        };
         if versions.is_empty() && !(sets && subscription.unanswered) {
             return None;
         }
@@ -173,8 +196,8 @@ impl DeltaStream {
             nonce: self.responses.to_string(),
             ..DeltaDiscoveryResponse::default()
         };
-        for name in versions.keys().cloned() {
-            match of_kind.get(&name) {
+        for (name, version) in versions.clone() {
+            match of_kind.get(&name).filter(|_| version != ABSENT) {
                 Some(Versioned { version, resource }) => response.resources.push(Resource {
                     name,
                     version: version.clone(),
@@ -237,12 +260,17 @@ impl Subscription {
     }
 
     /// Handles the ACK of `nonce`.
-    fn takes(&mut self, nonce: &str) {
+    fn takes(&mut self, kind: Kind, nonce: &str) {
         for (name, version) in self.take_unacknowledged(nonce).unwrap_or_default() {
             self.alone.remove(&name);
+            self.accepted.remove(&name);
+
             if version == ABSENT {
                 self.has.remove(&name);
             } else if self.wants(&name) {
+                if kind == Kind::Listener {
+                    self.accepted.insert(name.clone(), version.clone());
+                }
                 self.has.insert(name, version);
             }
         }
@@ -256,6 +284,11 @@ impl Subscription {
         for (name, version) in versions {
             if is_one {
                 self.alone.remove(&name);
+                if self.accepted.get(&name).is_some_and(|accepted| guards_of(accepted) != guards_of(&version)) {
+                    // Only once, so that a rejected removal does not loop.
+                    self.accepted.remove(&name);
+                    self.closing.insert(name.clone());
+                }
                 self.refused.insert(name, version);
             } else {
                 // Envoy may have applied part of the batch.
@@ -288,8 +321,20 @@ fn without_keys(error: String) -> String {
 }
 
 /// A content hash, stable across restarts and agents, so that a reconnecting Envoy is not sent what it has.
-fn version(resource: &Any) -> String {
-    HEXLOWER.encode(&digest(&SHA256, &resource.value).as_ref()[..8])
+///
+/// A listener's also has a hash of its guards, which a reconnecting Envoy thereby reports.
+fn version(kind: Kind, resource: &Any) -> String {
+    let hash = |bytes: &[u8]| HEXLOWER.encode(&digest(&SHA256, bytes).as_ref()[..8]);
+
+    match kind {
+        Kind::Listener => format!("{}{GUARDS}{}", hash(&resource.value), hash(&guards::encode(&resource.value))),
+        _ => hash(&resource.value),
+    }
+}
+
+/// The hash of the guards in a listener's version. Those of earlier releases have none.
+fn guards_of(version: &str) -> Option<&str> {
+    Some(version.split_once(GUARDS)?.1)
 }
 
 #[cfg(test)]
@@ -535,6 +580,70 @@ mod tests {
         assert_eq!(stream.says(), "");
         stream.tell(resources(&[(Kind::Cluster, &[("api", "1"), ("db", "2")]), WEB[3]]));
         assert_eq!(stream.says_all(), ["Cluster db"]);
+    }
+
+    /// Two listeners that allow `caller`, and log to `log`.
+    fn listeners(caller: &str, log: &str) -> Resources {
+        use envoy_types::pb::envoy::config::accesslog::v3::AccessLog;
+        use envoy_types::pb::envoy::config::listener::v3::{Filter, FilterChain, Listener};
+        use prost::Message;
+
+        let filters = vec![Filter { name: caller.into(), ..Filter::default() }];
+        let listener = Listener {
+            access_log: vec![AccessLog { name: log.into(), ..AccessLog::default() }],
+            filter_chains: vec![FilterChain { filters, ..FilterChain::default() }],
+            ..Listener::default()
+        };
+
+        let any = Any { type_url: String::new(), value: listener.encode_to_vec() };
+        Resources::from([(Kind::Listener, ["a", "b"].map(|name| (name.to_owned(), any.clone())).into())])
+    }
+
+    /// Rejects every listener, and returns the names of those that are removed.
+    fn reject_listeners(stream: &mut DeltaStream) -> Vec<String> {
+        let mut removed = Vec::new();
+        while let Some(response) = stream.next_response() {
+            if response.resources.is_empty() {
+                stream.takes(Kind::Listener, &response.nonce);
+                removed.extend(response.removed_resources);
+            } else {
+                stream.refuses(Kind::Listener, &response.nonce);
+            }
+        }
+        removed
+    }
+
+    #[test]
+    fn rejected_listener_stays_until_its_guards_change() {
+        let mut stream = DeltaStream::default();
+        stream.subscribe_to(Kind::Listener, &[]);
+        stream.tell(listeners("web", "good"));
+        assert_eq!(stream.says_all(), ["Listener a b"]);
+
+        stream.tell(listeners("web", "bad"));
+        assert_eq!(reject_listeners(&mut stream), [""; 0]);
+
+        stream.tell(listeners("job", "bad"));
+        assert_eq!(reject_listeners(&mut stream), ["a", "b"]);
+
+        stream.tell(listeners("job", "good"));
+        assert_eq!(stream.says_all(), ["Listener a b"]);
+    }
+
+    #[test]
+    fn reconnecting_envoy_loses_only_the_rejected_listeners_whose_guards_are_outdated_or_unknown() {
+        let version_with = |caller| version(Kind::Listener, &listeners(caller, "good")[&Kind::Listener]["a"]);
+
+        for outdated in [version_with("job"), "0123456789abcdef".to_owned()] {
+            let versions = [("a".to_owned(), version_with("web")), ("b".to_owned(), outdated)];
+            let first = DeltaDiscoveryRequest { initial_resource_versions: versions.into(), ..request(Kind::Listener) };
+            let mut stream = DeltaStream::default();
+            assert_eq!(stream.hear(first), Ok(None));
+
+            stream.tell(listeners("web", "bad"));
+
+            assert_eq!(reject_listeners(&mut stream), ["b"]);
+        }
     }
 
     #[test]

@@ -20,6 +20,7 @@ mod endpoints;
 mod escape_hatch;
 mod exposed;
 mod extensions;
+mod guards;
 mod listeners;
 mod matchers;
 mod names;

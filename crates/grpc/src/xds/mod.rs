@@ -131,6 +131,11 @@ impl Served {
     fn handle_request(&mut self, request: DeltaDiscoveryRequest) -> Result<(), Status> {
         if let Some(Refused { kind, names, error }) = self.delta.hear(request).map_err(Status::resource_exhausted)? {
             tracing::warn!(proxy = self.proxy, ?kind, ?names, error, "Envoy rejected xDS resources");
+
+            for listener in names.iter().filter(|name| self.delta.is_closing(kind, name)) {
+                let problem = "Envoy rejected new intentions or filters; the listener is closed until Envoy accepts it";
+                tracing::error!(proxy = self.proxy, listener, problem, "invalid proxy setting");
+            }
         }
         Ok(())
     }
