@@ -93,7 +93,7 @@ struct Proxy<'a> {
 /// Measures and prints.
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let (lictor, directory) = (flags.common.lictor()?, flags.common.directory()?);
-    let (envoy, haproxy) = flags.peers.prepare()?;
+    let (envoy, haproxies) = flags.peers.prepare()?;
     heading(&lictor);
     let cluster = Cluster::start(&lictor, directory.path())?;
     let (application, pki) = (Application::start(&address(4), traffic::serve)?, Pki::new()?);
@@ -103,7 +103,8 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         anyhow::Ok([
             Ours::start(&lictor, &cluster, first, setup)?.proxy,
             peers::envoy(&envoy, directory.path(), first + 1, setup)?,
-            peers::haproxy(&haproxy, directory.path(), first + 2, setup)?,
+            peers::haproxy(&haproxies[0], directory.path(), first + 2, setup)?,
+            peers::haproxy(&haproxies[1], directory.path(), first + 3, setup)?,
         ])
     };
     let (with_one, with_many) = (start(one, 10)?, start(many, 20)?);

@@ -78,6 +78,8 @@ enum Bench {
     FleetPublisher(fleet::publisher::Flags),
     /// Compare a pair of built-in proxies with a pair of Envoys, over TCP and HTTP, with ratios and goals
     Proxy(proxy::Flags),
+    /// TCP connections that reuse mTLS connections, beside proxies that make a handshake for each
+    Reuse(proxy::reuse::Flags),
     /// Compare the built-in proxy with Envoy beside a sick instance, and on long and narrow links; needs root
     Resilience(resilience::Flags),
     /// Compare a gateway with Envoy and HAProxy, at one and at thousands of routes, and time its route changes
@@ -150,6 +152,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Fleet(flags) => fleet::run(&flags),
         Bench::FleetPublisher(flags) => fleet::publisher::run(&flags),
         Bench::Proxy(flags) => proxy::run(&flags),
+        Bench::Reuse(flags) => proxy::reuse::run(&flags),
         Bench::Resilience(flags) => resilience::run(&flags),
         Bench::Peering(flags) => peering::run(&flags),
         Bench::Gateway(flags) => gateway::run(&flags),

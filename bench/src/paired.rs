@@ -28,7 +28,7 @@ enum Kind {
     Count,
 }
 
-/// The systems of one table, Lictor first.
+/// The systems of one table, Lictor first. Adjacent ones of one name are versions, and each row shows the better.
 pub(crate) struct Table<'a>(&'a [&'a str]);
 
 /// The last row of each measurement under load.
@@ -45,8 +45,11 @@ pub(crate) const fn cost(name: &'static str, digits: usize) -> Row {
 impl<'a> Table<'a> {
     /// Prints the header.
     pub(crate) fn begin(systems: &'a [&'a str]) -> Self {
-        println!("\n| what | {} | times better | range | target | met |", systems.join(" | "));
-        println!("{}|", "|---".repeat(systems.len() + 5));
+        let mut columns = systems.to_vec();
+        columns.dedup();
+
+        println!("\n| what | {} | times better | range | target | met |", columns.join(" | "));
+        println!("{}|", "|---".repeat(columns.len() + 5));
         Self(systems)
     }
 
@@ -67,10 +70,25 @@ impl<'a> Table<'a> {
             }
         }
         for (index, row) in rows.iter().enumerate() {
-            let values = Vec::from_iter(samples.iter().map(|rounds| rounds.iter().map(|it| it[index]).collect()));
-            println!("| {group}: {}", row.line(&values));
+            let values = samples.iter().map(|rounds| rounds.iter().map(|round| round[index]).collect()).collect();
+            println!("| {group}: {}", row.line(&self.columns(row, values)));
         }
         Ok(())
+    }
+
+    /// Reduces the rounds of each system to those of each column.
+    fn columns(&self, row: &Row, values: Vec<Vec<f64>>) -> Vec<Vec<f64>> {
+        let mut columns: Vec<Vec<f64>> = Vec::new();
+        for (at, rounds) in values.into_iter().enumerate() {
+            match columns.last_mut().filter(|_| at > 0 && self.0[at - 1] == self.0[at]) {
+                None => columns.push(rounds),
+                // A failure of either version counts.
+                Some(other) if row.kind == Kind::Count => other.extend(rounds),
+                Some(other) if row.is_better(&rounds, other) => *other = rounds,
+                Some(_) => {}
+            }
+        }
+        columns
     }
 }
 
@@ -83,13 +101,21 @@ impl Row {
         Self { target: Some(Target::Below(limit)), ..self }
     }
 
+    fn summary(&self, rounds: &[f64]) -> f64 {
+        match self.kind {
+            Kind::Count => rounds.iter().sum(),
+            _ => median(rounds.iter().copied().filter(|value| value.is_finite()).collect()),
+        }
+    }
+
+    fn is_better(&self, rounds: &[f64], other: &[f64]) -> bool {
+        let (value, other) = (self.summary(rounds), self.summary(other));
+        if self.kind == Kind::Rate { value > other } else { value < other }
+    }
+
     /// The row without its first bar. `values` has the rounds of each system.
     fn line(&self, values: &[Vec<f64>]) -> String {
-        let summary = |rounds: &Vec<f64>| match self.kind {
-            Kind::Count => rounds.iter().sum(),
-            _ => median(rounds.iter().copied().filter(|it| it.is_finite()).collect()),
-        };
-        let shown = Vec::from_iter(values.iter().map(|rounds| rounded(summary(rounds), self.digits)));
+        let shown = Vec::from_iter(values.iter().map(|rounds| rounded(self.summary(rounds), self.digits)));
         let cells = Vec::from_iter(shown.iter().map(|value| number(*value, self.digits))).join(" | ");
 
         let better = match self.kind {
@@ -126,6 +152,16 @@ mod tests {
             rate("r", 0).target(1.25).line(&values),
             "r | 3,000 | 2,000 | 1.50 (a tie) | 0.90 to 2.00 | 1.25 times the better peer | **missed** |"
         );
+    }
+
+    #[test]
+    fn versions_of_a_peer_share_a_column_that_has_the_better_one() {
+        let table = Table(&["ours", "peer", "peer"]);
+        let columns = |row: Row| table.columns(&row, vec![vec![1.0], vec![2.0], vec![3.0]]);
+
+        assert_eq!(columns(rate("r", 0)), [[1.0], [3.0]]);
+        assert_eq!(columns(cost("c", 0)), [[1.0], [2.0]]);
+        assert_eq!(columns(FAILED), [vec![1.0], vec![2.0, 3.0]]);
     }
 
     #[test]

@@ -9,6 +9,7 @@
 mod grpc;
 mod haproxy;
 mod pair;
+pub(crate) mod reuse;
 pub(crate) mod traffic;
 
 use std::cell::Cell;
@@ -17,6 +18,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
+use lictor_tests::debian::{HAPROXY, HAPROXY_2_6};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::agents::{Process, address, eventually, get};
@@ -28,6 +30,8 @@ use traffic::{Application, Shape};
 
 /// The response size of a usual request.
 pub(crate) const SMALL: usize = 64;
+/// The response size of one bulk stream.
+const BULK: usize = 32 << 20;
 /// What each idle connection has carried before its memory is measured.
 const CARRIED: usize = 1_200_000;
 /// Time for idle connections to free their buffers, and for the allocator to return them.
@@ -35,15 +39,16 @@ pub(crate) const REST: Duration = Duration::from_secs(5);
 
 /// The goal of a proxy's rates: this many times the better peer's.
 pub(crate) const GOAL: f64 = 1.25;
-pub(crate) const SYSTEMS: [&str; 3] = ["Lictor", "Envoy", "HAProxy"];
+pub(crate) const SYSTEMS: [&str; 4] = ["Lictor", "Envoy", "HAProxy", "HAProxy"];
 
-const REQUEST_ROWS: [Row; 9] = [
+const REQUEST_ROWS: [Row; 10] = [
     rate("requests/s", 0).target(GOAL),
     cost("CPU per request, µs", 1),
     cost("added p50 at 1,000/s, µs", 0),
     cost("added p99 at 1,000/s, µs", 0),
     cost("CPU at 1,000/s, cores", 3),
     rate("new connections/s", 0),
+    cost("CPU per new connection, µs", 0),
     rate("one stream, Gbit/s", 2).target(GOAL),
     cost("CPU per byte, ns", 2),
     FAILED,
@@ -107,16 +112,21 @@ pub(crate) struct Peers {
     /// The HAProxy binary; by default Debian's newest, fetched into the cache. In `proxy` it runs with one thread.
     #[arg(long, value_name = "PATH")]
     haproxy: Option<PathBuf>,
+    /// A second version of HAProxy; by default Debian's 2.6. Each row shows the better of the two.
+    #[arg(long, value_name = "PATH")]
+    other_haproxy: Option<PathBuf>,
 }
 
 impl Peers {
-    /// The binaries of Envoy and HAProxy. Also raises the limit of open files, which all proxies inherit.
-    pub(crate) fn prepare(&self) -> anyhow::Result<(PathBuf, PathBuf)> {
+    /// The binaries of Envoy and both HAProxies. Also raises the limit of open files, which all proxies inherit.
+    pub(crate) fn prepare(&self) -> anyhow::Result<(PathBuf, [PathBuf; 2])> {
         let envoy = crate::binary(self.envoy.as_deref(), lictor_tests::envoy::binary)?;
-        let haproxy = crate::binary(self.haproxy.as_deref(), |cache| lictor_tests::debian::HAPROXY.launcher(cache))?;
+        let haproxy = crate::binary(self.haproxy.as_deref(), |cache| HAPROXY.launcher(cache))?;
+        let other_haproxy = crate::binary(self.other_haproxy.as_deref(), |cache| HAPROXY_2_6.launcher(cache))?;
+
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: Some(maximum.unwrap_or(u64::MAX).min(65_536)), maximum })?;
-        Ok((envoy, haproxy))
+        Ok((envoy, [haproxy, other_haproxy]))
     }
 }
 
@@ -144,9 +154,9 @@ pub(crate) struct Flags {
 /// Measures and prints.
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let (lictor, directory) = (flags.common.lictor()?, flags.common.directory()?);
-    let (envoy, haproxy) = flags.peers.prepare()?;
+    let (envoy, haproxies) = flags.peers.prepare()?;
     heading(&lictor);
-    print_versions(&envoy, &haproxy);
+    print_versions(&envoy, &haproxies);
     let agent = start_agent(&lictor, directory.path())?;
     let mesh = Mesh { lictor: &lictor, agent: &agent, directory: directory.path(), pairs: Cell::new(0) };
     let duration = Duration::from_secs(flags.seconds);
@@ -154,9 +164,15 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     for &protocol in &flags.protocols {
         let application = protocol.start_application(&agent.address)?;
         let start = |proxy| mesh.start(proxy, protocol, application.address);
-        let haproxy = |buffer_bytes| start(Implementation::HaProxy { binary: &haproxy, buffer_bytes });
-        let pairs =
-            [start(Implementation::BuiltIn)?, start(Implementation::Envoy(&envoy))?, haproxy(haproxy::DEFAULT_BUFFER)?];
+        let haproxy =
+            |version: usize, buffer_bytes| start(Implementation::HaProxy { binary: &haproxies[version], buffer_bytes });
+        let pairs = [
+            start(Implementation::BuiltIn)?,
+            start(Implementation::Envoy(&envoy))?,
+            haproxy(0, haproxy::DEFAULT_BUFFER)?,
+            haproxy(1, haproxy::DEFAULT_BUFFER)?,
+        ];
+
         if protocol == Protocol::Grpc {
             table.measure(protocol.title(), &GRPC_ROWS, flags.rounds, |at| grpc_round(&pairs[at], duration))?;
             continue;
@@ -168,7 +184,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
 
         // First, while no other load has left memory behind.
         table.measure(protocol.title(), &MEMORY_ROWS, 1, |at| idle_memory(&pairs[at], flags))?;
-        let bulk_pairs = [&pairs[0], &pairs[1], &haproxy(haproxy::BULK_BUFFER)?];
+        let bulk_pairs = [&pairs[0], &pairs[1], &haproxy(0, haproxy::BULK_BUFFER)?, &haproxy(1, haproxy::BULK_BUFFER)?];
         table.measure(protocol.title(), &REQUEST_ROWS, flags.rounds, |at| {
             round(&pairs[at], bulk_pairs[at], &application, duration)
         })?;
@@ -205,14 +221,16 @@ pub(crate) fn start_agent(lictor: &Path, directory: &Path) -> anyhow::Result<Pro
 }
 
 /// Prints the versions of the peers as a table.
-fn print_versions(envoy: &Path, haproxy: &Path) {
+fn print_versions(envoy: &Path, haproxies: &[PathBuf; 2]) {
     let version = |binary: &Path, flag: &str| {
         let output = Command::new(binary).arg(flag).output().map(|it| it.stdout).unwrap_or_default();
         let output = String::from_utf8_lossy(&output);
         let is_version = |word: &&str| word.starts_with(char::is_numeric) && word.matches('.').count() == 2;
         output.split([' ', '/', '-']).find(is_version).unwrap_or("unknown").to_owned()
     };
-    let versions = format!("Envoy {}, HAProxy {}", version(envoy, "--version"), version(haproxy, "-v"));
+
+    let haproxies = Vec::from_iter(haproxies.iter().map(|binary| version(binary, "-v"))).join(" and ");
+    let versions = format!("Envoy {}, HAProxy {haproxies}", version(envoy, "--version"));
     println!("\n| what | value |\n|---|---|\n| other proxies | {versions} |");
 }
 
@@ -239,10 +257,9 @@ fn round(
     let (busy, busy_cpu) = measure(Shape { connections: 64, ..usual })?;
     let (direct, (calm, calm_cpu)) = (paced.run(application.address, duration)?, measure(paced)?);
     let added = |share| (calm.quantile(share) - direct.quantile(share)) * 1e6;
-    let (fresh, _) = measure(Shape { connections: 16, reconnects: true, ..usual })?;
-    let bulk_bytes = 32 << 20;
+    let (fresh, fresh_cpu) = measure(Shape { connections: 16, reconnects: true, ..usual })?;
     let (bulk, bulk_cpu) =
-        bulk_pair.measure(|upstream| Shape { response_bytes: bulk_bytes, ..usual }.run(upstream, duration))?;
+        bulk_pair.measure(|upstream| Shape { response_bytes: BULK, ..usual }.run(upstream, duration))?;
     Ok([
         busy.rate(),
         busy_cpu / busy.count() * 1e6,
@@ -250,8 +267,9 @@ fn round(
         added(0.99),
         calm_cpu / calm.elapsed.as_secs_f64(),
         fresh.rate(),
-        bulk.rate() * bulk_bytes as f64 * 8.0 / 1e9,
-        bulk_cpu / (bulk.count() * bulk_bytes as f64) * 1e9,
+        fresh_cpu / fresh.count() * 1e6,
+        bulk.rate() * BULK as f64 * 8.0 / 1e9,
+        bulk_cpu / (bulk.count() * BULK as f64) * 1e9,
         (busy.failed + calm.failed + fresh.failed + bulk.failed).into(),
     ])
 }

@@ -72,6 +72,31 @@ pub const HAPROXY: Package = Package {
     ],
 };
 
+/// HAProxy 2.6, which is faster than the newest release for some loads.
+pub const HAPROXY_2_6: Package = Package {
+    name: "haproxy/bookworm",
+    suite: "bookworm",
+    program: "usr/sbin/haproxy",
+    libraries: &[
+        "libc6",
+        "libcap2",
+        "libcrypt1",
+        "libgcc-s1",
+        "libgcrypt20",
+        "libgpg-error0",
+        "liblua5.3-0",
+        "liblz4-1",
+        "liblzma5",
+        "libopentracing-c-wrapper0",
+        "libopentracing1",
+        "libpcre2-8-0",
+        "libssl3",
+        "libstdc++6",
+        "libsystemd0",
+        "libzstd1",
+    ],
+};
+
 /// libfaketime, which shifts the clock of a process that preloads it.
 pub const FAKETIME: Package = Package {
     name: "libfaketime",
@@ -96,7 +121,7 @@ pub const SERF: Package = Package { name: "serf", suite: "bookworm", program: "u
 
 /// A package, and the program in it.
 pub struct Package {
-    /// Its name.
+    /// Its name, followed by `/SUITE` if another version has that name.
     pub name: &'static str,
     /// The release of Debian that has it.
     pub suite: &'static str,
@@ -109,7 +134,7 @@ pub struct Package {
 impl Package {
     /// The path of the binary in the cache. The first call downloads it.
     pub fn program(&self, cache: &Path) -> Result<PathBuf, String> {
-        let home = cache.join(self.name);
+        let home = self.home(cache);
         let program = home.join("root").join(self.program);
         // Parallel tests may need the same package.
         let _alone = tools::lock(&home)?;
@@ -126,10 +151,7 @@ impl Package {
             return Ok(Command::new(installed));
         }
         let mut command = Command::new(self.program(cache)?);
-        let root = cache.join(self.name).join("root");
-        let directories = ["lib", "usr/lib"]
-            .map(|directory| root.join(directory).join(format!("{}-linux-gnu", std::env::consts::ARCH)));
-        let directories = std::env::join_paths(directories).map_err(|error| error.to_string())?;
+        let directories = std::env::join_paths(self.library_directories(cache)).map_err(|error| error.to_string())?;
         command.env("LD_LIBRARY_PATH", directories);
         Ok(command)
     }
@@ -137,19 +159,31 @@ impl Package {
     /// The path of a script that runs the binary with the package's own dynamic loader and libraries.
     pub fn launcher(&self, cache: &Path) -> Result<PathBuf, String> {
         let program = self.program(cache)?;
-        let home = cache.join(self.name);
-        let libraries = home.join(format!("root/usr/lib/{}-linux-gnu", std::env::consts::ARCH));
+        let [lib, usr_lib] = self.library_directories(cache);
+        // Suites before trixie have the loader outside /usr.
+        let loader_in = if lib.exists() { &lib } else { &usr_lib };
 
         let script = format!(
-            "#!/bin/sh\nexec '{0}'/ld-linux-*.so.? --library-path '{0}' '{1}' \"$@\"\n",
-            libraries.display(),
+            "#!/bin/sh\nexec '{}'/ld-linux-*.so.? --library-path '{}:{}' '{}' \"$@\"\n",
+            loader_in.display(),
+            lib.display(),
+            usr_lib.display(),
             program.display()
         );
-        let path = home.join("launcher");
+        let path = self.home(cache).join("launcher");
         let written =
             std::fs::write(&path, script).and_then(|()| std::fs::set_permissions(&path, Permissions::from_mode(0o755)));
         written.map_err(|error| format!("{}: {error}", path.display()))?;
         Ok(path)
+    }
+
+    fn home(&self, cache: &Path) -> PathBuf {
+        cache.join(self.name.replace('/', "-"))
+    }
+
+    fn library_directories(&self, cache: &Path) -> [PathBuf; 2] {
+        let root = self.home(cache).join("root");
+        ["lib", "usr/lib"].map(|directory| root.join(directory).join(format!("{}-linux-gnu", std::env::consts::ARCH)))
     }
 
     fn download(&self, home: &Path) -> Result<(), String> {

@@ -22,8 +22,9 @@ use crate::workspace::Workspace;
 use crate::{install, kubernetes, package, process};
 
 /// The name of each step, and its arguments of `lictor-bench`.
-const STEPS: [(&str, &str); 14] = [
+const STEPS: [(&str, &str); 15] = [
     ("proxy", "proxy --rounds 9 --seconds 1"),
+    ("reuse", "reuse"),
     (GO_STEP, "resilience"),
     ("gateway", "gateway --rounds 9 --seconds 1"),
     ("history", "history"),

@@ -23,8 +23,13 @@ pub(super) struct Pair {
 #[derive(Clone, Copy)]
 pub(super) enum Implementation<'a> {
     BuiltIn,
+    /// With a handshake for each connection, and without post-quantum key exchange.
+    BuiltInWithoutReuse,
     Envoy(&'a Path),
-    HaProxy { binary: &'a Path, buffer_bytes: usize },
+    HaProxy {
+        binary: &'a Path,
+        buffer_bytes: usize,
+    },
 }
 
 /// What all pairs share.
@@ -59,8 +64,12 @@ impl Mesh<'_> {
             "Config": {"limits": limits}}]);
         let mut proxies = Vec::new();
         for (name, upstreams, port) in [(&service, json!([]), inbound.port()), (&caller, upstreams, first_port + 3)] {
-            let settings =
+            let mut settings =
                 json!({"LocalServiceAddress": host, "Config": {"bind_address": host}, "Upstreams": upstreams});
+            if matches!(proxy, Implementation::BuiltInWithoutReuse) {
+                settings["Config"]["disable_connection_reuse"] = true.into();
+            }
+
             let sidecar = json!({"Port": port, "Check": {"Name": "alias", "AliasService": name}, "Proxy": settings});
             let registration =
                 json!({"Name": name, "Port": application.port(), "Connect": {"SidecarService": sidecar}});
@@ -69,6 +78,9 @@ impl Mesh<'_> {
             let mut command = Command::new(self.lictor);
             match proxy {
                 Implementation::BuiltIn => command.args(["connect", "proxy"]).args(common),
+                Implementation::BuiltInWithoutReuse => {
+                    command.args(["connect", "proxy"]).args(common).env("LICTOR_POST_QUANTUM", "false")
+                }
                 Implementation::Envoy(binary) => {
                     command.args(["connect", "envoy"]).args(common).arg(format!("-admin-bind={host}:{}", port + 1));
                     command.arg(format!("-envoy-binary={}", binary.display())).args(["--", "--concurrency", "2"])
