@@ -203,6 +203,8 @@ impl Package {
             format!("Dir::Etc::sourcelist={}", sources.display()),
             "Dir::Etc::sourceparts=/dev/null".into(),
             format!("Dir::State::lists={}", apt.join("lists").display()),
+            // Otherwise APT chooses an installed version, which the suite may lack.
+            "Dir::State::status=/dev/null".into(),
             format!("Dir::Cache={}", apt.display()),
             "APT::Sandbox::User=root".into(),
             "Acquire::Languages=none".into(),
