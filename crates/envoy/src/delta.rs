@@ -4,7 +4,7 @@
 //! - Envoy never receives a reference to a resource that it has not accepted. Updates go in the order of [`Kind::ALL`],
 //!   and removals of resources that may still be in use go last.
 //! - At most one response per kind is unacknowledged.
-//! - A rejected resource is not resent until it changes, and does not block other resources.
+//! - A rejected resource is not resent until it changes or the caller retries it, and does not block other resources.
 //! - Envoy retains a listener whose update it rejects. That listener is removed if the update has other guards.
 //!
 //! The protocol: <https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol>.
@@ -141,6 +141,14 @@ impl DeltaStream {
     #[doc(hidden)]
     pub fn is_closing(&self, kind: Kind, name: &str) -> bool {
         self.subscriptions.get(&kind).is_some_and(|subscription| subscription.closing.contains(name))
+    }
+
+    /// Sends the rejected listeners again of which Envoy has no other version. The cause may have been on its machine.
+    #[doc(hidden)]
+    pub fn retry_closed_listeners(&mut self) {
+        if let Some(Subscription { refused, accepted, .. }) = self.subscriptions.get_mut(&Kind::Listener) {
+            refused.retain(|name, _| accepted.contains_key(name));
+        }
     }
 
     /// Replaces the desired resources.
@@ -284,7 +292,8 @@ impl Subscription {
         for (name, version) in versions {
             if is_one {
                 self.alone.remove(&name);
-                if self.accepted.get(&name).is_some_and(|accepted| guards_of(accepted) != guards_of(&version)) {
+                let accepted = self.accepted.get(&name).filter(|_| guards_of(&version).is_some());
+                if accepted.is_some_and(|accepted| guards_of(accepted) != guards_of(&version)) {
                     // Only once, so that a rejected removal does not loop.
                     self.accepted.remove(&name);
                     self.closing.insert(name.clone());
@@ -322,13 +331,15 @@ fn without_keys(error: String) -> String {
 
 /// A content hash, stable across restarts and agents, so that a reconnecting Envoy is not sent what it has.
 ///
-/// A listener's also has a hash of its guards, which a reconnecting Envoy thereby reports.
+/// That of a listener with guards also has a hash of those, which a reconnecting Envoy thereby reports.
 fn version(kind: Kind, resource: &Any) -> String {
     let hash = |bytes: &[u8]| HEXLOWER.encode(&digest(&SHA256, bytes).as_ref()[..8]);
+    let guards = if kind == Kind::Listener { guards::encode(&resource.value) } else { Vec::new() };
 
-    match kind {
-        Kind::Listener => format!("{}{GUARDS}{}", hash(&resource.value), hash(&guards::encode(&resource.value))),
-        _ => hash(&resource.value),
+    if guards.is_empty() {
+        hash(&resource.value)
+    } else {
+        format!("{}{GUARDS}{}", hash(&resource.value), hash(&guards))
     }
 }
 
@@ -622,11 +633,13 @@ mod tests {
 
         stream.tell(listeners("web", "bad"));
         assert_eq!(reject_listeners(&mut stream), [""; 0]);
+        stream.retry_closed_listeners();
+        assert_eq!(stream.says(), "");
 
         stream.tell(listeners("job", "bad"));
         assert_eq!(reject_listeners(&mut stream), ["a", "b"]);
 
-        stream.tell(listeners("job", "good"));
+        stream.retry_closed_listeners();
         assert_eq!(stream.says_all(), ["Listener a b"]);
     }
 
@@ -644,6 +657,18 @@ mod tests {
 
             assert_eq!(reject_listeners(&mut stream), ["b"]);
         }
+    }
+
+    #[test]
+    fn rejected_listener_without_guards_stays() {
+        let versions = [("a".to_owned(), "0123456789abcdef".to_owned())];
+        let first = DeltaDiscoveryRequest { initial_resource_versions: versions.into(), ..request(Kind::Listener) };
+        let mut stream = DeltaStream::default();
+        assert_eq!(stream.hear(first), Ok(None));
+
+        stream.tell(resources(&[(Kind::Listener, &[("a", "")])]));
+
+        assert_eq!(reject_listeners(&mut stream), [""; 0]);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use envoy_types::pb::envoy::extensions::filters::network::http_connection_manage
     HttpConnectionManager, HttpFilter,
 };
 use envoy_types::util::pack_any;
+use lictor_types::gateway::KIND_API_GATEWAY;
 use lictor_types::service::KIND_CONNECT_PROXY;
 use prost::{Message, Name};
 
@@ -47,7 +48,7 @@ fn program<'a>(extension: &Settings<'a>) -> Result<(Direction, &'a str), &'stati
     };
     match (arguments.text("ProxyType"), arguments.text("Script")) {
         (_, "") => Err("it has no Script"),
-        (KIND_CONNECT_PROXY, script) => Ok((direction, script)),
+        ("" | KIND_CONNECT_PROXY, script) => Ok((direction, script)),
         _ => Err("its ProxyType must be connect-proxy"),
     }
 }
@@ -62,6 +63,11 @@ pub(crate) fn unusable(snapshot: &ProxySnapshot) -> Vec<(Direction, String)> {
     for extension in extensions(snapshot).filter(|extension| extension.truth("Required")) {
         let Err(why) = program(&extension) else { continue };
         let arguments = extension.within("Arguments").unwrap_or_default();
+        // It guards no sidecar, although `proxy-defaults` reaches them too.
+        if arguments.text("ProxyType") == KIND_API_GATEWAY {
+            continue;
+        }
+
         let is_outbound = ["Listener", "ListenerType"].iter().any(|key| arguments.text(key) == "outbound");
         let (direction, traffic) =
             if is_outbound { (Direction::Outbound, "outbound") } else { (Direction::Inbound, "inbound") };
@@ -140,6 +146,17 @@ mod tests {
             let listeners = listeners::listeners(&snapshot);
             assert_eq!(filters(&listeners[0]), inbound);
             assert_eq!(filters(&listeners[1]), outbound);
+        }
+    }
+
+    #[test]
+    fn script_is_for_sidecars_unless_it_names_a_gateway() {
+        for (proxy_type, expected) in [(Value::Null, "rbac lua router"), ("api-gateway".into(), "rbac router")] {
+            let arguments = json!({"ProxyType": proxy_type, "Listener": "inbound", "Script": "-- nothing"});
+            let snapshot = with(json!({"Name": "builtin/lua", "Required": true, "Arguments": arguments}));
+
+            assert_eq!(unusable(&snapshot).len(), 0);
+            assert_eq!(filters(&listeners::listeners(&snapshot)[0]), expected);
         }
     }
 

@@ -20,7 +20,9 @@ pub(crate) fn encode(listener: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::new();
     for chain in decoded.filter_chains.into_iter().chain(decoded.default_filter_chain) {
         let guards = Vec::from_iter(chain.filters.iter().flat_map(guards_in));
-        if guards.is_empty() {
+        let limits_sources =
+            chain.filter_chain_match.as_ref().is_some_and(|matcher| !matcher.source_prefix_ranges.is_empty());
+        if guards.is_empty() && !limits_sources {
             continue;
         }
 
@@ -41,11 +43,29 @@ fn guards_in(filter: &Filter) -> Vec<u8> {
     if config.type_url == HttpConnectionManager::type_url()
         && let Ok(manager) = HttpConnectionManager::decode(&config.value[..])
     {
-        let guards = manager.http_filters.iter().filter(|filter| !passes_every_request(filter));
-        return guards.flat_map(Message::encode_to_vec).collect();
+        return request_guards(manager);
     }
 
     filter.encode_to_vec()
+}
+
+/// The HTTP filters that can reject a request, with the settings that decide what they see of it.
+fn request_guards(mut manager: HttpConnectionManager) -> Vec<u8> {
+    manager.http_filters.retain(|filter| !passes_every_request(filter));
+    if manager.http_filters.is_empty() {
+        return Vec::new();
+    }
+
+    let guards = HttpConnectionManager {
+        http_filters: manager.http_filters,
+        normalize_path: manager.normalize_path,
+        merge_slashes: manager.merge_slashes,
+        path_with_escaped_slashes_action: manager.path_with_escaped_slashes_action,
+        common_http_protocol_options: manager.common_http_protocol_options,
+        forward_client_cert_details: manager.forward_client_cert_details,
+        ..HttpConnectionManager::default()
+    };
+    guards.encode_to_vec()
 }
 
 fn passes_every_request(filter: &HttpFilter) -> bool {

@@ -28,10 +28,11 @@ use futures_util::Stream;
 use futures_util::stream::try_unfold;
 use lictor_agent_core::Agent;
 use lictor_agent_core::proxy::{ProxyWatcher, WatchContext, WatchRequest};
-use lictor_envoy::{DeltaStream, ProxySnapshot, Refused};
+use lictor_envoy::{DeltaStream, Kind as ResourceKind, ProxySnapshot, Refused};
 use lictor_rpc::limits::blocking_limit::BlockingLimit;
 use lictor_types::{ApiError, NodeName};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep_until};
 use tonic::server::Grpc;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
@@ -46,6 +47,8 @@ const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 const STREAMS_MAX: usize = 1024;
 /// Timeout for a stream's first request.
 const FIRST_LIMIT: Duration = Duration::from_secs(10);
+/// Delay before a closed listener that Envoy has rejected is sent again.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
 /// The Envoy node metadata key for the proxy's node, if it is not this agent's.
 const NODE_NAME: &str = "node_name";
 
@@ -100,7 +103,8 @@ async fn begin(
     };
     tracing::info!(proxy = %watch.id, node = %watch.node, "xDS stream started");
     let watcher = ProxyWatcher::new(Arc::clone(&xds.watches), watch);
-    let mut served = Served { proxy: node.id, requests, delta: DeltaStream::default(), watcher, xds, _permit: permit };
+    let delta = DeltaStream::default();
+    let mut served = Served { proxy: node.id, requests, delta, retry_at: None, watcher, xds, _permit: permit };
     served.handle_request(first)?;
     Ok(try_unfold(served, Served::next))
 }
@@ -123,6 +127,8 @@ struct Served {
     proxy: String,
     requests: Streaming<DeltaDiscoveryRequest>,
     delta: DeltaStream,
+    /// Set once Envoy has rejected a listener.
+    retry_at: Option<Instant>,
     watcher: ProxyWatcher,
     _permit: OwnedSemaphorePermit,
 }
@@ -131,6 +137,9 @@ impl Served {
     fn handle_request(&mut self, request: DeltaDiscoveryRequest) -> Result<(), Status> {
         if let Some(Refused { kind, names, error }) = self.delta.hear(request).map_err(Status::resource_exhausted)? {
             tracing::warn!(proxy = self.proxy, ?kind, ?names, error, "Envoy rejected xDS resources");
+            if kind == ResourceKind::Listener {
+                self.retry_at.get_or_insert(Instant::now() + RETRY_DELAY);
+            }
 
             for listener in names.iter().filter(|name| self.delta.is_closing(kind, name)) {
                 let problem = "Envoy rejected new intentions or filters; the listener is closed until Envoy accepts it";
@@ -154,6 +163,10 @@ impl Served {
                 snapshot = self.watcher.next() => {
                     let snapshot = snapshot.map_err(|error| self.ended(error))?;
                     self.update(&snapshot);
+                }
+                () = sleep_until(self.retry_at.unwrap_or_else(Instant::now)), if self.retry_at.is_some() => {
+                    self.retry_at = None;
+                    self.delta.retry_closed_listeners();
                 }
                 () = self.xds.agent.tasks.stopping() => {
                     return Err(Status::unavailable("the agent is shutting down; reconnect to this or another agent"));
