@@ -40,9 +40,9 @@ impl Backends {
         self.0.set_slice(key, slice);
     }
 
-    /// Marks the pods that had exited before the first pods and slices were set.
-    pub(crate) fn add_departed(&mut self, exited: &BTreeSet<String>) {
-        self.0.add_departed(exited);
+    /// Marks pods that had exited before a slice listed them here.
+    pub(crate) fn add_departed(&mut self, uids: &[String]) {
+        self.0.add_departed(uids);
     }
 
     /// The Services whose endpoints may have changed since the previous call.

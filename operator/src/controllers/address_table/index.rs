@@ -162,14 +162,17 @@ impl Index {
         self.invalidate_pod(pod);
     }
 
-    /// Marks the pods that had exited before this index got its pods and its slices.
-    pub(super) fn add_departed(&mut self, exited: &BTreeSet<String>) {
-        for uid in exited.iter().map(String::as_str) {
-            let slices = self.slices_by_uid.get(uid).iter().filter_map(|key| self.slices.get(key).cloned());
-            for slice in Vec::from_iter(slices) {
-                self.departed.insert(uid.into());
-                self.stale_services.insert(service_key(&slice));
-                self.invalidate_endpoints_of(&service_key(&slice));
+    /// Marks pods that had exited before a slice listed them here.
+    pub(super) fn add_departed(&mut self, uids: &[String]) {
+        for uid in uids.iter().map(String::as_str) {
+            if !self.departed.insert(uid.into()) {
+                continue;
+            }
+
+            let services = Vec::from_iter(self.slices_with(self.slices_by_uid.get(uid)).map(service_key));
+            for service in services {
+                self.invalidate_endpoints_of(&service);
+                self.stale_services.insert(service);
             }
         }
     }

@@ -68,10 +68,6 @@ impl Publisher<'_> {
         let mut changes = stored.deletions();
         let mut has_prefetch_lists = false;
         let mut budget = Budget::new(cluster::current().budgets.address_table_mib);
-
-        self.apply(&sources, &mut index);
-        index.add_departed(&self.caches.exited_pods());
-
         while is_current() {
             self.reconciles.begin();
             self.apply(&sources, &mut index);
@@ -132,7 +128,12 @@ impl Publisher<'_> {
         let routed = key.as_ref().and_then(|key| sources.routed_services.take().remove(key)?.new);
         routed.into_iter().for_each(|services| index.set_routed((*services).clone()));
         sources.services.take().into_iter().for_each(|(key, update)| index.set_service(key, update.new));
-        sources.slices.take().into_iter().for_each(|(key, update)| index.set_slice(key, update.new));
+
+        for (key, update) in sources.slices.take() {
+            let exited = self.caches.exited_in(update.new.as_deref());
+            index.set_slice(key, update.new);
+            index.add_departed(&exited);
+        }
     }
 }
 

@@ -39,19 +39,13 @@ pub(super) async fn run(context: &Context) {
     let mut lists: Vec<_> = watches.sources.iter().map(|source| source.objects.changes()).collect();
     let mut definition_changes = watches.definitions.changes();
     let mut datacenter_changes = datacenters.changes();
-    let mut is_first = true;
     loop {
         context.shared.update(|state| {
             state.is_listed = watches.is_listed();
             state.model.set_bundle_versions(watches.bundle_versions());
             inputs.apply_membership(context, state);
             inputs.apply_resources(state);
-            inputs.apply_backends(state);
-            // The backends see later exits themselves.
-            if std::mem::take(&mut is_first) {
-                state.backends.add_departed(&context.caches.exited_pods());
-            }
-            state.refresh_endpoints();
+            inputs.apply_backends(&context.caches, state);
         });
         tokio::select! {
             _ = select_all(lists.iter_mut().map(|changes| Box::pin(changes.next()))) => {}
@@ -121,7 +115,7 @@ impl Inputs {
         }
     }
 
-    fn apply_backends(&self, state: &mut State) {
+    fn apply_backends(&self, caches: &Caches, state: &mut State) {
         for ((namespace, name), update) in self.services.take() {
             let key = ObjectKey::new(Kind::Service, &namespace, &name);
             match update.new {
@@ -135,6 +129,12 @@ impl Inputs {
             update.old.filter(is_injected).iter().for_each(|pod| state.backends.remove_pod(pod));
             update.new.filter(is_injected).iter().for_each(|pod| state.backends.insert_pod(pod));
         }
-        self.slices.take().into_iter().for_each(|(key, update)| state.backends.set_slice(key, update.new));
+
+        for (key, update) in self.slices.take() {
+            let exited = caches.exited_in(update.new.as_deref());
+            state.backends.set_slice(key, update.new);
+            state.backends.add_departed(&exited);
+        }
+        state.refresh_endpoints();
     }
 }

@@ -3,10 +3,10 @@
 //! An endpoint whose pod is not in the cache counts as a pod without a sidecar, which callers dial without mTLS. An exited
 //! pod is not in the cache either, and another pod may have taken its address.
 //!
-//! Invariant: once [`Caches::find_earlier_exits`] has returned, [`Caches::exited_pods`] has every pod of the mesh that
-//! has left the cache and that a slice lists, also if it exited under another leader.
+//! Invariant: once [`Caches::find_earlier_exits`] has returned, [`Caches::exited_in`] has every pod of the mesh that
+//! has left the cache, also if it exited under another leader.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -15,13 +15,16 @@ use kube::api::ListParams;
 use kube::{Api, Client};
 use lictor_runtime::Backoff;
 use tokio::sync::OnceCell;
-use tokio::time::{interval, sleep, timeout};
+use tokio::time::{Instant, interval, sleep, timeout};
 
+use super::slices::CachedSlice;
 use super::{CachedPod, Caches, NOT_ENDED, Updates};
 use crate::k8s::error::chain;
 
 /// Interval at which the pods that no slice lists any more are forgotten.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+/// How long an exit is retained at least. A slice can begin to list a pod after its exit.
+const RETENTION: Duration = Duration::from_secs(300);
 /// Pods per page of the list. A page has only their metadata.
 const PAGE_SIZE: u32 = 500;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,24 +37,27 @@ pub(crate) struct Exits(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    uids: Mutex<BTreeSet<String>>,
+    /// With the time at which each was recorded.
+    uids: Mutex<BTreeMap<String, Instant>>,
     pods: OnceLock<Updates<CachedPod>>,
     /// Set once the exits before this term are known.
     earlier: OnceCell<()>,
 }
 
 impl Exits {
-    fn uids(&self) -> MutexGuard<'_, BTreeSet<String>> {
+    fn uids(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
         self.0.uids.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Caches {
-    /// The UIDs of the exited pods. A slice need not list them.
-    pub(crate) fn exited_pods(&self) -> BTreeSet<String> {
+    /// The UIDs of the exited pods that `slice` lists.
+    pub(crate) fn exited_in(&self, slice: Option<&CachedSlice>) -> Vec<String> {
         // The caller may have seen a change that `watch_exits` has not.
         self.record_exits();
-        self.exits.uids().clone()
+
+        let uids = self.exits.uids();
+        slice.into_iter().flat_map(pod_uids).filter(|uid| uids.contains_key(*uid)).cloned().collect()
     }
 
     /// Checks at the API server whether the pods of the endpoints exist, once in a leadership term. It waits for the
@@ -59,13 +65,16 @@ impl Caches {
     pub(crate) async fn find_earlier_exits(&self, client: &Client) {
         let check = || async {
             tokio::join!(self.pods.synced(), self.slices.synced());
-            let mut failures = 0;
+            let mut unknown = self.unknown_pods();
 
-            while let Err(error) = self.check_endpoints(client).await {
+            let mut failures = 0;
+            while let Err(error) = remove_existing(client, &mut unknown).await {
                 tracing::warn!(error, "failed to list the pods behind EndpointSlices; retrying");
                 sleep(BACKOFF.delay(failures)).await;
                 failures += 1;
             }
+
+            self.exits.uids().extend(unknown.into_iter().map(|uid| (uid, Instant::now())));
         };
 
         self.exits.0.earlier.get_or_init(check).await;
@@ -91,7 +100,7 @@ impl Caches {
         for update in self.pod_updates().take().into_values() {
             // The next pod of a StatefulSet has the same name, so an exit can look like a change.
             if let Some(old) = update.old.filter(|pod| pod.is_injected) {
-                uids.insert(old.uid.clone());
+                uids.insert(old.uid.clone(), Instant::now());
             }
             if let Some(new) = update.new {
                 uids.remove(&new.uid);
@@ -106,42 +115,50 @@ impl Caches {
         }
 
         let slices = self.slices.all();
-        let listed = slices.iter().flat_map(|slice| &slice.endpoints).filter_map(|endpoint| endpoint.pod_uid.as_ref());
-        *uids = listed.filter(|uid| uids.contains(*uid)).cloned().collect();
+        let listed = BTreeSet::from_iter(slices.iter().flat_map(|slice| pod_uids(slice)));
+        uids.retain(|uid, recorded_at| listed.contains(uid) || recorded_at.elapsed() < RETENTION);
     }
 
-    /// Records the pods of endpoints that neither the cache nor the API server has.
-    async fn check_endpoints(&self, client: &Client) -> Result<(), String> {
+    /// The pods of endpoints that the cache lacks.
+    fn unknown_pods(&self) -> BTreeSet<String> {
+        // Subscribes, so that no later exit is missed.
         self.record_exits();
 
         // Any other slice can name a pod of another cluster.
         let mut unknown = BTreeSet::new();
         for slice in self.slices.all().iter().filter(|slice| slice.is_from_selector) {
-            unknown.extend(slice.endpoints.iter().filter_map(|endpoint| endpoint.pod_uid.clone()));
+            unknown.extend(pod_uids(slice).cloned());
         }
+
         for pod in self.pods.all() {
             unknown.remove(&pod.uid);
         }
+        unknown
+    }
+}
 
-        // The list is newer than the slices, so it lacks no pod for being too young.
-        let api = Api::<Pod>::all(client.clone());
-        let mut parameters = ListParams::default().fields(NOT_ENDED).limit(PAGE_SIZE);
-        while !unknown.is_empty() {
-            let response = timeout(PAGE_TIMEOUT, api.list_metadata(&parameters)).await;
-            let page = response.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
-            for uid in page.items.iter().filter_map(|pod| pod.metadata.uid.as_ref()) {
-                unknown.remove(uid);
-            }
+fn pod_uids(slice: &CachedSlice) -> impl Iterator<Item = &String> {
+    slice.endpoints.iter().filter_map(|endpoint| endpoint.pod_uid.as_ref())
+}
 
-            parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-            if parameters.continue_token.is_none() {
-                break;
-            }
+/// Removes the pods that the API server has. Its list is newer than any slice, so it lacks none for being too young.
+async fn remove_existing(client: &Client, uids: &mut BTreeSet<String>) -> Result<(), String> {
+    let api = Api::<Pod>::all(client.clone());
+    let mut parameters = ListParams::default().fields(NOT_ENDED).limit(PAGE_SIZE);
+
+    while !uids.is_empty() {
+        let response = timeout(PAGE_TIMEOUT, api.list_metadata(&parameters)).await;
+        let page = response.map_err(|error| chain(&error))?.map_err(|error| chain(&error))?;
+        for uid in page.items.iter().filter_map(|pod| pod.metadata.uid.as_ref()) {
+            uids.remove(uid);
         }
 
-        self.exits.uids().extend(unknown);
-        Ok(())
+        parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if parameters.continue_token.is_none() {
+            break;
+        }
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -166,6 +183,11 @@ mod tests {
         caches.slices.seed("apps", managed_by, slices::trim(&serde_json::from_value(slice).unwrap()));
     }
 
+    /// The exited pods of all slices.
+    fn exited(caches: &Caches) -> Vec<String> {
+        caches.slices.all().iter().flat_map(|slice| caches.exited_in(Some(slice))).collect()
+    }
+
     fn set_pod(caches: &Caches, uid: &str) {
         let pod = CachedPod { uid: uid.to_owned(), is_injected: true, ..CachedPod::default() };
         caches.pods.seed("apps", "web-0", Some(pod));
@@ -185,7 +207,21 @@ mod tests {
         run_for(BACKOFF.shortest / 2, &mut finding).await;
         finding.await;
 
-        assert_eq!(Vec::from_iter(caches.exited_pods()), ["exited"]);
+        assert_eq!(exited(&caches), ["exited"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn exit_is_known_to_a_slice_that_lists_the_pod_late() {
+        let caches = Caches::default();
+        let mut watching = Box::pin(caches.watch_exits());
+        set_pod(&caches, "first");
+        run_for(Duration::from_secs(1), &mut watching).await;
+
+        caches.pods.seed("apps", "web-0", None);
+        run_for(2 * PRUNE_INTERVAL, &mut watching).await;
+        set_slice(&caches, SELECTOR, &["first"]);
+
+        assert_eq!(exited(&caches), ["first"]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -197,12 +233,12 @@ mod tests {
         run_for(Duration::from_secs(1), &mut watching).await;
 
         set_pod(&caches, "second");
-        assert_eq!(Vec::from_iter(caches.exited_pods()), ["first"]);
+        assert_eq!(exited(&caches), ["first"]);
         run_for(10 * PRUNE_INTERVAL, &mut watching).await;
-        assert_eq!(Vec::from_iter(caches.exited_pods()), ["first"]);
+        assert_eq!(exited(&caches), ["first"]);
 
         set_slice(&caches, SELECTOR, &["second"]);
         run_for(PRUNE_INTERVAL, &mut watching).await;
-        assert!(caches.exited_pods().is_empty());
+        assert!(caches.exits.uids().is_empty());
     }
 }
