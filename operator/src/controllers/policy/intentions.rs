@@ -64,9 +64,9 @@ impl<'a, 's> Intentions<'a, 's> {
         }
     }
 
-    /// Expands `body` in place of the last good sources of a rejected resource. Returns whether `resource` is the
+    /// Expands `body` in place of the sources of a rejected resource. Returns whether `resource` is the
     /// wildcard of `namespace`.
-    pub(super) fn close(&mut self, namespace: &str, resource: &Resource, body: &str) -> bool {
+    pub(super) fn replace_sources(&mut self, namespace: &str, resource: &Resource, body: &str) -> bool {
         let wildcard = self.wildcards.get_mut(namespace).filter(|wildcard| wildcard.resource.id() == resource.id());
         let Some(wildcard) = wildcard else { return false };
 

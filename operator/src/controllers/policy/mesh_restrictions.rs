@@ -95,11 +95,18 @@ pub(super) fn tighten(stored: &mut Value, desired: &Value) {
     for (_, direction) in DIRECTIONS {
         let Some(new) = desired.pointer(direction) else { continue };
         let old = stored.pointer(direction).unwrap_or(&Value::Null);
-        let has_new_suites = !is_empty(&new["CipherSuites"]) && new["CipherSuites"] != old["CipherSuites"];
-        if least_version(new) > least_version(old) || (least_version(new) == least_version(old) && has_new_suites) {
+        let has_fewer_suites = is_narrower(&new["CipherSuites"], &old["CipherSuites"]);
+        if least_version(new) > least_version(old) || (least_version(new) == least_version(old) && has_fewer_suites) {
             set(stored, direction, new.clone());
         }
     }
+}
+
+/// Whether `new` lists only cipher suites that `old` allows. An empty list allows all.
+fn is_narrower(new: &Value, old: &Value) -> bool {
+    let is_allowed = |suite: &Value| is_empty(old) || old.as_array().is_some_and(|suites| suites.contains(suite));
+
+    !is_empty(new) && new != old && new.as_array().is_some_and(|suites| suites.iter().all(is_allowed))
 }
 
 /// The names of TLS versions sort as the versions do.
@@ -111,4 +118,22 @@ fn least_version(tls: &Value) -> &str {
 fn set(root: &mut Value, pointer: &str, value: Value) {
     let field = pointer.split('/').skip(1).fold(root, |parent, name| &mut parent[name]);
     *field = value;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cipher_suites_apply_only_if_they_allow_no_further_one() {
+        let entry = |suites: &[&str]| json!({ "TLS": { "Incoming": { "CipherSuites": suites } } });
+
+        for (stored, desired, expected) in
+            [(&["a", "b"][..], &["a"][..], &["a"][..]), (&["a"], &["a", "b"], &["a"]), (&[], &["b"], &["b"])]
+        {
+            let mut stored = entry(stored);
+            tighten(&mut stored, &entry(desired));
+            assert_eq!(stored, entry(expected));
+        }
+    }
 }

@@ -257,18 +257,22 @@ impl<'a> Inputs<'a> {
         namespace_of(&resource.target).filter(|_| applies)
     }
 
-    /// The sources to expand in place of those of the invalid `resource`, if it restricts more than it did.
-    fn expanded_closing(&self, namespace: &str, resource: &Resource) -> Option<Closing> {
+    /// What the wildcard `resource` has given to the stored entries, as one entry.
+    fn last_good_wildcard(&self, namespace: &str, resource: &Resource) -> Option<String> {
         let (kind, target) = (resource.kind, resource.target.as_str());
+        let entries = in_namespace(self.services, namespace).filter_map(|service| self.own_body(kind, service));
+
+        Sources::recover_all(entries.chain(self.own_body(kind, target)), target).unexpanded()
+    }
+
+    /// The sources to expand in place of those of the invalid `resource`, if it restricts more than it did.
+    fn expanded_closing(&self, resource: &Resource, last_good: Option<&str>) -> Option<Closing> {
         let salvaged =
             resource.salvaged.as_deref().filter(|salvaged| check_scope(self.datacenter, salvaged).is_ok())?;
 
-        let entries = in_namespace(self.services, namespace).filter_map(|service| self.own_body(kind, service));
-        let last_good = Sources::recover_all(entries.chain(self.own_body(kind, target)), target).unexpanded();
-
         match salvaged.body() {
-            Some(body) => Closing::invalid(kind, target, body, last_good.as_deref()),
-            None => Closing::without_sources(target, &last_good?, Some),
+            Some(body) => Closing::invalid(resource.kind, &resource.target, body, last_good),
+            None => Closing::without_sources(&resource.target, last_good?, Some),
         }
     }
 
@@ -342,11 +346,18 @@ impl<'a> Planner<'a> {
         {
             let resource: &'a Resource = decision.resource;
             let Some(namespace) = inputs.wildcard_namespace(resource) else { continue };
-            let Some(closing) = inputs.expanded_closing(namespace, resource) else { continue };
+            let last_good = inputs.last_good_wildcard(namespace, resource);
+            let Some(closing) = inputs.expanded_closing(resource, last_good.as_deref()) else {
+                // A new service has no entry from which to recover these sources.
+                if let Some(body) = &last_good {
+                    intentions.replace_sources(namespace, resource, body);
+                }
+                continue;
+            };
 
             // One that was never valid has not been added. Another resource for the namespace stays.
             intentions.add(inputs.datacenter, namespace, resource, false, None);
-            if intentions.close(namespace, resource, &closing.body) {
+            if intentions.replace_sources(namespace, resource, &closing.body) {
                 self.closed_wildcards.insert(resource.id(), closing);
             }
         }

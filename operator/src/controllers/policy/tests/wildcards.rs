@@ -149,6 +149,21 @@ async fn invalid_wildcard_denies_the_callers_that_it_may_mean_in_each_entry() {
 }
 
 #[tokio::test]
+async fn last_good_sources_of_an_invalid_wildcard_reach_a_new_service() {
+    let denial = "{name: '*', namespace: '*', action: deny}";
+    let mut cluster = open_shop().await;
+    cluster.apply(ServiceIntentions, "shop/all", &intentions(ALL, denial));
+    cluster.sync().await;
+
+    let sources = format!("{denial}, {{name: web, action: allow}}, {{name: 'we*', action: allow}}");
+    cluster.apply(ServiceIntentions, "shop/all", &intentions(ALL, &sources));
+    cluster.start("shop_db");
+
+    assert_eq!(cluster.sync().await, ["PUT service-intentions/shop_db"]);
+    assert_eq!(cluster.sources("shop_db"), "-*");
+}
+
+#[tokio::test]
 async fn wildcard_that_was_never_valid_closes_until_it_is_deleted_and_displaces_no_other() {
     let invalid = intentions(ALL, "{name: web, action: dney}");
     let mut cluster = open_shop().await;
