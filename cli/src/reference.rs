@@ -18,7 +18,6 @@ fn page() -> String {
     root.build();
     let mut api = ApiFlags::augment_args(Command::new("api"));
     api.build();
-    let shared_note = Some("Accepts the [HTTP API flags](#http-api-flags).");
-    let commands = Commands { name: "lictor", dashes: "-", rewrite: single_dashed, shared: &api, shared_note };
+    let commands = Commands { name: "lictor", dashes: "-", rewrite: single_dashed, shared: &api };
     format!("{INTRODUCTION}\n{}", commands.render(&root))
 }

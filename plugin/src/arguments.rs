@@ -130,7 +130,7 @@ mod tests {
     fn reference_page_is_current() {
         let mut root = Arguments::command();
         root.build();
-        let commands = Commands { name: NAME, dashes: "--", rewrite: str::to_owned, shared: &root, shared_note: None };
+        let commands = Commands { name: NAME, dashes: "--", rewrite: str::to_owned, shared: &root };
         Page { path: "docs/reference/kubectl-lictor.md", source: "plugin/src", test: "plugin reference" }
             .check(&format!("{}\n{}", include_str!("introduction.txt"), commands.render(&root)));
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use lictor_reference::{Page, header, row};
 
-use crate::ignored_keys::{Notice, WITHOUT_EFFECT};
+use crate::ignored_keys::{IgnoredKeyRule, Notice, WITHOUT_EFFECT};
 use crate::keys::{KEYS, Kind, RENAMED, SINGULAR};
 
 const INTRODUCTION: &str = include_str!("reference/introduction.txt");
@@ -69,12 +69,25 @@ fn renamed_section() -> String {
     text
 }
 
+/// Keys that are treated alike, for the same reason, share a row.
 fn ignored_section() -> String {
-    let mut text = format!("{IGNORED_INTRODUCTION}{}", header(&["key", "warns", "matching value", "reason"]));
+    let mut groups: Vec<(&IgnoredKeyRule, Vec<String>)> = Vec::new();
     for rule in WITHOUT_EFFECT {
+        let is_alike = |first: &IgnoredKeyRule| {
+            (first.notice, first.anyway, first.reason) == (rule.notice, rule.anyway, rule.reason)
+        };
+        let key = format!("`{}`", rule.key);
+        match groups.iter_mut().find(|(first, _)| is_alike(first)) {
+            Some((_, keys)) => keys.push(key),
+            None => groups.push((rule, vec![key])),
+        }
+    }
+
+    let mut text = format!("{IGNORED_INTRODUCTION}{}", header(&["keys", "warns", "matching value", "reason"]));
+    for (rule, keys) in groups {
         let warns = if rule.notice == Notice::Warn { "yes" } else { "" };
         let matching = if rule.anyway.is_empty() { String::new() } else { format!("`{}`", rule.anyway) };
-        text.push_str(&row(&[&format!("`{}`", rule.key), warns, &matching, rule.reason]));
+        text.push_str(&row(&[&keys.join(", "), warns, &matching, rule.reason]));
     }
     text
 }

@@ -68,13 +68,10 @@ fn sections(tables: &mut Tables, kind: &str, yaml: &str, level: &str) -> String 
     }
     page.push_str(&tables.render(kind, &["field", "type", "default", "description"], &rows));
 
-    page.push_str(&format!(
-        "\n{level} Validation\n\nThe API server rejects a resource that breaks one of these rules.\n\n"
-    ));
-    page.push_str(&header(&["message", "CEL rule"]));
+    page.push_str(&format!("\n{level} Validation\n\nThe API server rejects a resource with these messages.\n\n"));
     for schema in [root, &root["properties"]["spec"]].into_iter().chain(spec.iter().map(|field| field.schema)) {
         for rule in schema["x-kubernetes-validations"].as_array().into_iter().flatten() {
-            page.push_str(&row(&[rule["message"].as_str().expect("every rule has a message"), &code(&rule["rule"])]));
+            page.push_str(&format!("- {}\n", rule["message"].as_str().expect("every rule has a message")));
         }
     }
 

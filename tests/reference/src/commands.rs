@@ -1,8 +1,13 @@
 //! Renders clap definitions as Markdown.
 
+use std::collections::BTreeMap;
+
 use clap::{Arg, ArgAction, Command};
 
 use crate::{header, row};
+
+/// A flag that this many commands have, with the same description, is described once.
+const COMMON_FROM: usize = 7;
 
 /// How to render the commands of one binary.
 #[derive(Clone, Copy, Debug)]
@@ -15,24 +20,72 @@ pub struct Commands<'a> {
     pub rewrite: fn(&str) -> String,
     /// A built command with the flags that are listed once, at the top.
     pub shared: &'a Command,
-    /// Stands for those flags in a command that has all of them.
-    pub shared_note: Option<&'a str>,
 }
 
 impl Commands<'_> {
-    /// The table of the shared flags, the table of the commands of the built `root`, and a section for each.
+    /// The tables of the shared flags, the common flags and the commands of the built `root`, and a section for each command.
     pub fn render(&self, root: &Command) -> String {
         let shared = visible_arguments(self.shared);
-        let mut page =
-            format!("{}\n## Commands\n\n{}", self.argument_table(&shared), self.command_table(self.name, root));
+        let common = self.common_flags(root, &shared);
+        let mut page = format!(
+            "{}{}\n## Common flags\n\nEach command names those that it accepts.\n\n{}\n## Commands\n\n{}",
+            self.argument_table(&shared),
+            self.exceptions(root, &shared),
+            self.argument_table(&common),
+            self.command_table(self.name, root)
+        );
+
         for command in visible_subcommands(root) {
-            page.push_str(&self.section(self.name, command, &shared));
+            page.push_str(&self.section(self.name, command, &shared, &common));
         }
         page
     }
 
+    /// The paragraph that names the commands without the `shared` flags, if there are any.
+    fn exceptions(&self, root: &Command, shared: &[&Arg]) -> String {
+        let lacking = visible_subcommands(root).into_iter().flat_map(|command| self.lacking(command, shared));
+        let names = Vec::from_iter(lacking.map(|path| format!("`{path}`")));
+
+        if names.is_empty() {
+            String::new()
+        } else {
+            format!("\nThese commands do not have that set of flags: {}.\n", names.join(", "))
+        }
+    }
+
+    /// The paths, from `command` down, of the commands without the `shared` flags.
+    fn lacking(&self, command: &Command, shared: &[&Arg]) -> Vec<String> {
+        let (name, subcommands) = (command.get_name(), visible_subcommands(command));
+        if subcommands.is_empty() {
+            return if self.has_all(command, shared) { Vec::new() } else { vec![name.to_owned()] };
+        }
+
+        let below = subcommands.into_iter().flat_map(|subcommand| self.lacking(subcommand, shared));
+        below.map(|path| format!("{name} {path}")).collect()
+    }
+
+    fn has_all(&self, command: &Command, flags: &[&Arg]) -> bool {
+        let arguments = visible_arguments(command);
+        flags.iter().all(|flag| arguments.iter().any(|own| self.is_same(own, flag)))
+    }
+
+    /// The flags that many commands below `root` have, other than the `shared` ones.
+    fn common_flags<'c>(&self, root: &'c Command, shared: &[&Arg]) -> Vec<&'c Arg> {
+        let mut by_row: BTreeMap<String, Vec<&Arg>> = BTreeMap::new();
+        let mut commands = visible_subcommands(root);
+        while let Some(command) = commands.pop() {
+            commands.extend(visible_subcommands(command));
+            for flag in visible_arguments(command).into_iter().filter(|argument| argument.get_long().is_some()) {
+                by_row.entry(self.argument_row(flag)).or_default().push(flag);
+            }
+        }
+
+        let frequent = by_row.into_values().filter(|flags| flags.len() >= COMMON_FROM).map(|flags| flags[0]);
+        frequent.filter(|own| !shared.iter().any(|flag| self.is_same(own, flag))).collect()
+    }
+
     /// Describes a command, followed by its subcommands.
-    fn section(&self, parent: &str, command: &Command, shared: &[&Arg]) -> String {
+    fn section(&self, parent: &str, command: &Command, shared: &[&Arg], common: &[&Arg]) -> String {
         let path = format!("{parent} {}", command.get_name());
         let level = if parent == self.name { "##" } else { "###" };
         let about = command.get_long_about().or(command.get_about());
@@ -44,25 +97,37 @@ impl Commands<'_> {
         if arguments.iter().any(|argument| argument.is_positional()) {
             blocks.push(self.usage(command));
         }
-        let has_shared_flags = shared.iter().all(|flag| arguments.iter().any(|own| self.is_same(own, flag)));
-        if has_shared_flags {
+        if self.has_all(command, shared) {
             arguments.retain(|own| !shared.iter().any(|flag| self.is_same(own, flag)));
         }
-        if !arguments.is_empty() {
-            blocks.push(self.argument_table(&arguments));
+
+        let is_common = |own: &&Arg| common.iter().any(|flag| self.argument_row(flag) == self.argument_row(own));
+        let (named, own): (Vec<&Arg>, Vec<&Arg>) = arguments.into_iter().partition(is_common);
+        if !own.is_empty() {
+            blocks.push(self.argument_table(&own));
         }
-        if has_shared_flags {
-            blocks.extend(self.shared_note.map(|note| format!("{note}\n")));
-        }
+        blocks.extend(self.also_accepted(&named));
+
         if let Some(notes) = command.get_after_long_help().or(command.get_after_help()) {
             blocks.push(format!("```text\n{}\n```\n", (self.rewrite)(notes.to_string().trim_end())));
         }
 
         let mut text = format!("\n{}", blocks.join("\n"));
         for subcommand in visible_subcommands(command) {
-            text.push_str(&self.section(&path, subcommand, shared));
+            text.push_str(&self.section(&path, subcommand, shared, common));
         }
         text
+    }
+
+    /// The sentence that names a command's common flags.
+    fn also_accepted(&self, common: &[&Arg]) -> Option<String> {
+        let link = |flag: &&Arg| format!("[`{}{}`](#common-flags)", self.dashes, flag.get_long().unwrap_or_default());
+        let names = Vec::from_iter(common.iter().map(link));
+
+        match names.split_last()? {
+            (only, []) => Some(format!("Accepts {only}.\n")),
+            (last, others) => Some(format!("Accepts {} and {last}.\n", others.join(", "))),
+        }
     }
 
     fn usage(&self, command: &Command) -> String {
@@ -85,13 +150,13 @@ impl Commands<'_> {
     fn argument_table(&self, arguments: &[&Arg]) -> String {
         let mut table = header(&["argument", "default", "description"]);
         for argument in arguments {
-            table.push_str(&row(&[
-                &format!("`{}`", self.spelling(argument)),
-                &default_of(argument),
-                &self.description(argument),
-            ]));
+            table.push_str(&self.argument_row(argument));
         }
         table
+    }
+
+    fn argument_row(&self, argument: &Arg) -> String {
+        row(&[&format!("`{}`", self.spelling(argument)), &default_of(argument), &self.description(argument)])
     }
 
     /// Spells an argument as the user types it, such as `-node=NAME` or `KEY`.
