@@ -1,5 +1,8 @@
 //! The same seeded requests, restarts and delays for a cluster of Debian's Consul and one of Lictor.
 //!
+//! Every field of Consul's responses must be equal in Lictor's, and an unchanged result whose index Consul keeps must keep
+//! Lictor's too.
+//!
 //! Each seed has its own keys, nodes and services, and all share the two clusters, so that tombstones expire in a long
 //! run. `LICTOR_FIRST_SEED` is the first seed, and `LICTOR_SEEDS` their number.
 

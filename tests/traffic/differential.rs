@@ -2,6 +2,8 @@
 //!
 //! Requests go to real servers. Responses come from a scripted server and go to curl. A difference fails unless
 //! `differential/allowed_differences.txt` lists it. `LICTOR_MESSAGE=SEED` replays one message.
+//!
+//! Other seeds than the fixed ones, or `LICTOR_MESSAGES` above 5,000, can find the faults in `known-faults.md`.
 
 mod client;
 mod curl;

@@ -1,6 +1,7 @@
 //! Seeded faults across three peered clusters, under steady TCP and HTTP calls in both gateway modes.
 //!
 //! `west` calls services that fail over from `east` to `north`. Each seed injects one fault that leaves a healthy path.
+//! Each cluster has one server and two mesh gateways.
 //! `LICTOR_FIRST_SEED` is the first seed, and `LICTOR_SEEDS` their number.
 //!
 //! Invariants

@@ -1,4 +1,7 @@
 //! Runs a pair under a memory limit, with abusive clients beside a well-behaved one that must lose no call.
+//!
+//! Each proxy has a cgroup, and must return to near its idle size afterwards. With cgroup v1, socket buffers do not count
+//! toward the limit.
 
 mod abuse;
 mod application;

@@ -1,5 +1,8 @@
 //! The same seeded load, directly and through the mesh, between real clients and servers over a long or narrow link.
 //!
+//! Every byte must arrive, each proxy with its sockets must stay within its memory limit, and a large reply must not take
+//! more round trips. The link relays TCP, so it has no packet loss or congestion window.
+//!
 //! `LICTOR_FIRST_SEED` is the first seed, and `LICTOR_SEEDS` their number.
 
 mod link;
