@@ -1,5 +1,7 @@
 //! The CRDs, and watches of the kinds whose CRD may be missing: `helm upgrade` installs none.
 
+use std::time::Duration;
+
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher;
@@ -10,6 +12,8 @@ use super::{Cache, Caches};
 
 /// The groups whose CRDs are cached.
 const GROUPS: [&str; 3] = ["lictor.dev", "consul.hashicorp.com", "gateway.networking.k8s.io"];
+/// How long an API server may take to serve a changed CRD. A watch that starts earlier prunes by the previous schema.
+const SCHEMA_DELAY: Duration = Duration::from_secs(2);
 
 /// What the operator reads of a CRD.
 #[derive(Default, PartialEq)]
@@ -55,21 +59,56 @@ impl<T: PartialEq> Cache<T> {
     ) {
         let current = || definitions.get("", name).map(|it| it.generation);
         let mut changes = definitions.changes();
+        let mut previous = None;
         loop {
             let generation = current();
             if generation.is_none() && self.is_listed() {
                 self.clear();
             }
+
+            let is_update = std::mem::replace(&mut previous, generation).is_some();
+            let following = async {
+                if is_update {
+                    tokio::time::sleep(SCHEMA_DELAY).await;
+                }
+                follow().await;
+            };
             let changed = async {
                 while current() == generation {
                     changes.next().await;
                 }
             };
-            // A changed CRD may serve other versions. The objects stay until the next list replaces them.
+
+            // A changed CRD may serve other versions and fields. The objects stay until the next list replaces them.
             tokio::select! {
-                () = follow(), if generation.is_some() => {}
+                () = following, if generation.is_some() => {}
                 () = changed => {}
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::testing::run_for;
+
+    #[tokio::test(start_paused = true)]
+    async fn changed_crd_is_watched_only_once_the_api_server_has_its_schema() {
+        let (definitions, cache, starts) = (Cache::default(), Cache::<()>::default(), Cell::new(0));
+        let define = |generation| definitions.seed("", "crd", Some(Definition { generation, ..Definition::default() }));
+        let follow = async || {
+            starts.set(starts.get() + 1);
+            std::future::pending().await
+        };
+        let mut running = Box::pin(cache.while_defined(&definitions, "crd", follow));
+
+        for (generation, expected) in [(1, 1), (2, 1), (2, 2)] {
+            define(generation);
+            run_for(SCHEMA_DELAY * 3 / 4, &mut running).await;
+            assert_eq!(starts.get(), expected);
         }
     }
 }

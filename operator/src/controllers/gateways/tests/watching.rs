@@ -37,7 +37,8 @@ async fn kind_is_watched_while_its_crd_exists_and_only_in_the_charts_namespaces(
     assert!(!watches.is_listed());
     api.resume();
     watches.definitions.seed("", &name, Some(Definition { generation: 2, ..Definition::default() }));
-    run_for(SECOND, &mut watching).await;
+    // The watch of a changed CRD starts after two seconds.
+    run_for(3 * SECOND, &mut watching).await;
     let [route] = &cached(Kind::HttpRoute)[..] else { panic!("not one route") };
     assert!(watches.is_listed() && route.contains("shop") && !route.contains("kubectl"), "{route}");
 
