@@ -194,7 +194,8 @@ fn ports() {
         phase("grpc", 120, ports::grpc_calls_spread),
         phase("suggestion", 300, ports::observed_ports_become_intentions),
         phase("intentions", 400, ports::each_caller_reaches_only_its_ports),
-        phase("outdated-crd", 120, ports::outdated_crd_is_reported),
+        phase("outdated-crd", 120, ports::outdated_crd_gains_ports),
+        phase("restored-crd", 120, ports::outdated_crd_is_reported),
     ];
     suite::run("ports", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }

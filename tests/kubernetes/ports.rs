@@ -133,12 +133,23 @@ pub(crate) fn each_caller_reaches_only_its_ports(Fixture { harness, .. }: &Fixtu
     require_enforced(harness, "Enforced")
 }
 
-/// With the CRD of release 0.5.0, the operator, admission and `doctor` report that `ports` is dropped.
+/// The operator adds `ports` to the CRD of release 0.5.0, so that a client that only warns of unknown fields opens no port.
+pub(crate) fn outdated_crd_gains_ports(Fixture { harness, .. }: &Fixture) -> Outcome {
+    remove_ports_from_crd(harness)?;
+    harness.eventually("the Event", seconds(30), || {
+        let events = harness.kubectl(&["get", "events", "-n", SYSTEM, "--field-selector=reason=CrdOutdated"])?;
+        if events.contains("added `ports`") { Ok(()) } else { Err(events) }
+    })?;
+
+    let resource = intentions(json!([{"name": "backup", "action": "allow", "ports": [5432]}]));
+    let file = harness.write("warned.json", &resource.to_string())?;
+    harness.kubectl(&["replace", "--validate=warn", "-f", &file])?;
+    require_verdicts(harness, &[("backup", &[5432]), ("prometheus", &[])])
+}
+
+/// If another tool restores that CRD, no port opens, and the operator, admission and `doctor` report that `ports` is dropped.
 pub(crate) fn outdated_crd_is_reported(Fixture { harness, .. }: &Fixture) -> Outcome {
-    let ports = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/sources/items/properties/ports";
-    let revision = "/metadata/annotations/lictor.dev~1crd-revision";
-    let patch = json!([{"op": "remove", "path": ports}, {"op": "replace", "path": revision, "value": "1"}]);
-    harness.kubectl(&["patch", "crd", INTENTIONS_CRD, "--type=json", "-p", &patch.to_string()])?;
+    remove_ports_from_crd(harness)?;
 
     plugin::check(harness, "doctor", 1, "lacks spec.sources.ports")?;
     let file = harness.write("pruned.json", &manifests::allow(SHOP, "other", &["web"]).to_string())?;
@@ -149,8 +160,22 @@ pub(crate) fn outdated_crd_is_reported(Fixture { harness, .. }: &Fixture) -> Out
         if is_reported { Ok(()) } else { Err(events + &warnings) }
     })?;
 
+    harness.eventually("the resource to report its loss", seconds(60), || {
+        let status = harness.kubectl(&["get", "-n", SHOP, "serviceintentions", STORE, "-o", "jsonpath={.status}"])?;
+        if status.contains("has dropped `ports`") { Ok(()) } else { Err(status) }
+    })?;
+    require_verdicts(harness, &[("backup", &[5432])])?;
+
     let crds = repository().join("crds").display().to_string();
     harness.kubectl(&["apply", "--server-side", "--force-conflicts", "-f", &crds]).map(drop)
+}
+
+fn remove_ports_from_crd(harness: &Harness) -> Outcome {
+    let ports = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/sources/items/properties/ports";
+    let revision = "/metadata/annotations/lictor.dev~1crd-revision";
+    let patch = json!([{"op": "remove", "path": ports}, {"op": "replace", "path": revision, "value": "1"}]);
+
+    harness.kubectl(&["patch", "crd", INTENTIONS_CRD, "--type=json", "-p", &patch.to_string()]).map(drop)
 }
 
 /// Each caller must reach its ports, and none of the others.

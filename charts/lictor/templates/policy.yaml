@@ -10,6 +10,11 @@ rules:
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
     verbs: [get, list, watch]
+  # Adds `ports` to Lictor's CRD of an earlier release, which would drop that restriction.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [serviceintentions.consul.hashicorp.com]
+    verbs: [patch]
   # patch removes the finalizers of consul-k8s.
   - apiGroups: [consul.hashicorp.com]
     resources: {{- toYaml $configResources | nindent 6 }}

@@ -35,6 +35,7 @@ pub(crate) mod guards;
 mod intentions;
 mod mesh_restrictions;
 mod names;
+pub(crate) mod outdated_crd;
 mod owned_secret;
 pub(crate) mod owners;
 pub(crate) mod pass;
@@ -43,6 +44,7 @@ mod peerings;
 pub(super) mod plan;
 pub(crate) mod ports;
 pub(crate) mod protocols;
+mod pruned;
 pub(crate) mod references;
 mod registrations;
 pub(crate) mod resource;
@@ -98,6 +100,7 @@ pub(super) async fn run(
             watched, &connector, &watches, &reporter, &image
         )),
         unassigned::run(&watches, &reporter),
+        outdated_crd::add_ports(&watches, &reporter),
     );
 }
 

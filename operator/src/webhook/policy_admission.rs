@@ -19,8 +19,8 @@ use lictor_crds::policy::{CONSUL_GROUP, Kind};
 use crate::controllers::ReconcileError;
 use crate::controllers::policy::authorize::{Owners, authorize, depends_on_owner};
 use crate::controllers::policy::enforcement::not_implemented;
+use crate::controllers::policy::outdated_crd::DROPS_PORTS;
 use crate::controllers::policy::owners::OwnerLookup;
-use crate::controllers::policy::ports::OUTDATED_CRD;
 use crate::controllers::policy::resource::{DATACENTER, Problem, Reason, Resource, SERVICE_NAMESPACE};
 use crate::controllers::policy::snapshot::{Snapshot, full_name};
 use crate::controllers::policy::watches::Watches;
@@ -67,7 +67,7 @@ pub(crate) fn review(mut snapshot: Snapshot, resource: Resource, owners: &Owners
     // The field is gone before admission, so any resource may have had it.
     let may_have_lost_ports = snapshot.prunes_ports && resource.kind == Kind::ServiceIntentions;
     let warning = not_implemented(resource).map(|problem| problem.message);
-    Ok(warning.or_else(|| may_have_lost_ports.then(|| OUTDATED_CRD.to_owned())))
+    Ok(warning.or_else(|| may_have_lost_ports.then(|| DROPS_PORTS.to_owned())))
 }
 
 async fn validate(

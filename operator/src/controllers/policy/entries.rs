@@ -22,6 +22,7 @@ use super::authorize::{Owners, depends_on_owner, is_outside};
 use super::bypass::Bypasses;
 use super::effect::{self, Evidence, needs_mesh};
 use super::enforcement::SharedSurvey;
+use super::outdated_crd;
 use super::owners::OwnerLookup;
 use super::pass::{Job, Pass, Progress, split_rejection};
 use super::plan::{self, Delete, ENTRY_KINDS, Entry, Inputs, Origin, Plan, Stored, Write};
@@ -127,7 +128,7 @@ impl Entries {
         let Pass { snapshot, datacenter, reporter, .. } = *pass;
         if snapshot.prunes_ports {
             let regarding = kube::Resource::object_ref(datacenter, &());
-            reporter.events.warning(&regarding, "CrdOutdated", super::ports::OUTDATED_CRD).await;
+            reporter.events.warning(&regarding, outdated_crd::REASON, outdated_crd::DROPS_PORTS).await;
         }
 
         let is_namespaced = datacenter.spec.naming() == Naming::Namespaced;

@@ -11,10 +11,6 @@ use super::workloads::target_port;
 use super::{protocols, wildcards};
 use crate::k8s::cache::CachedPod;
 
-/// What the ServiceIntentions CRD of an earlier release does.
-pub(crate) const OUTDATED_CRD: &str = "the ServiceIntentions CRD is older than the operator, so Kubernetes drops `ports` \
-     and such a source may call every port: apply the chart's crds/, and then the resources again";
-
 /// One service of one pod, with its ports as its sidecar sees them.
 struct Receiver<'a> {
     service: &'a str,

@@ -15,6 +15,7 @@ use serde_json::Value;
 use super::budget::Cost;
 use super::gateways::Pods;
 use super::names::Scope;
+use super::pruned::OwnRestriction;
 use super::references::{self, Reference};
 use super::snapshot::is_admin;
 use super::status::Status;
@@ -61,6 +62,7 @@ pub(crate) struct Resource {
     pub desired: Result<Desired, Problem>,
     /// If it is invalid, the same resource with only what it restricts.
     pub salvaged: Option<Box<Resource>>,
+    pub own_restriction: OwnRestriction,
     pub status: Status,
     /// `None` in a result of [`Self::in_datacenter`].
     written: Option<Box<Written>>,
@@ -168,9 +170,17 @@ impl Resource {
         let kind = Kind::of(&types.api_version, &types.kind)?;
         let namespace = object.namespace().filter(|_| kind.is_namespaced()).unwrap_or_default();
         let (name, spec) = (object.name_any(), &object.data["spec"]);
+
+        let generation = object.metadata.generation.unwrap_or_default();
+        // An unreadable status is overwritten like an absent one.
+        let status = Status::deserialize(&object.data["status"]).unwrap_or_default();
+        let own_restriction = OwnRestriction::new(kind, spec, &status, generation);
+
         let (target, desired) = read_spec(kind, &namespace, &name, spec, false);
+        let desired = own_restriction.check(kind).and(desired);
         let intentions_mode = object.annotations().get(INTENTIONS_MODE).cloned();
         let desired = desired.and_then(|it| audit::validate(kind, intentions_mode.as_deref(), spec).map(|()| it));
+
         let service_namespace = object.annotations().get(SERVICE_NAMESPACE).cloned();
         let written = Written { spec: spec.to_string(), service_namespace, namespaced: Default::default() };
         let metadata = &object.metadata;
@@ -180,7 +190,7 @@ impl Resource {
             name,
             uid: object.uid().unwrap_or_default(),
             resource_version: object.resource_version().unwrap_or_default(),
-            generation: metadata.generation.unwrap_or_default(),
+            generation,
             change: Change::applied(object),
             created_at: metadata.creation_timestamp.as_ref().map_or(i64::MAX, |time| time.0.as_second()),
             is_deleting: metadata.deletion_timestamp.is_some(),
@@ -192,8 +202,8 @@ impl Resource {
             peering_version: object.annotations().get(PEERING_VERSION).cloned(),
             target,
             desired,
-            // An unreadable status is overwritten like an absent one.
-            status: Status::deserialize(&object.data["status"]).unwrap_or_default(),
+            own_restriction,
+            status,
             salvaged: None,
             written: Some(Box::new(written)),
         };
@@ -202,6 +212,11 @@ impl Resource {
 
     /// Sets `salvaged`, from `name` and `spec` with mesh names.
     fn with_salvage(mut self, name: &str, spec: &Value, is_namespaced: bool) -> Self {
+        // Nothing was edited, so the stored entry is still what the author wants.
+        if self.own_restriction == OwnRestriction::Pruned {
+            return self;
+        }
+
         if !self.desired.as_ref().is_ok_and(|desired| desired.peer_problem.is_none()) {
             let read = |spec: &Value| {
                 audit::validate(self.kind, None, spec)
@@ -243,7 +258,8 @@ impl Resource {
             let guesses = Vec::from_iter(spec["sources"].as_array().into_iter().flatten().map(is_guess));
             let (name, qualified) = scope.qualify(&mut spec);
             let (target, desired) = read_spec(kind, namespace, &name, &spec, true);
-            let desired = qualified.and(desired).and_then(|it| validated.map(|()| it));
+            let desired =
+                self.own_restriction.check(kind).and(qualified).and(desired).and_then(|it| validated.map(|()| it));
 
             // The denial of a guessed name would miss the caller that was meant.
             for (index, is_guess) in guesses.into_iter().enumerate() {

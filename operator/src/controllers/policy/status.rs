@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::attribution::Attribution;
 use super::pass::Progress;
+use super::pruned::OwnRestriction;
 use super::resource::{self, Problem, Resource};
 use super::snapshot::full_name;
 use crate::k8s::events::Events;
@@ -21,6 +22,7 @@ const SYNCED: &str = "Synced";
 const ENFORCED: &str = "Enforced";
 const ACTIVE: &str = "Active";
 const REGISTERED: &str = "Registered";
+const NEEDS_OWN_CRD: &str = "NeedsLictorCrd";
 /// Maximum status updates per pass, besides those of written resources, so that a backlog delays no deletion.
 const UPDATES_MAX: usize = 20;
 
@@ -83,6 +85,11 @@ pub(crate) fn stored_in(datacenter: &ConsulDatacenter) -> String {
     format!("stored in ConsulDatacenter {}", full_name(datacenter))
 }
 
+/// The message of [`NEEDS_OWN_CRD`]. It has the generation, because consul-k8s' CRDs prune that of a condition.
+fn needs_own_crd(generation: i64) -> String {
+    format!("generation {generation} has a restriction that other CRDs drop")
+}
+
 impl Status {
     /// Whether the last pass found the resource to own its entry in `datacenter`. This outlasts a write through the
     /// API that erases the entry's meta.
@@ -93,6 +100,11 @@ impl Status {
     /// Whether any of its specs has been synced.
     pub(super) fn has_synced(&self) -> bool {
         self.last_synced_time.is_some()
+    }
+
+    /// Whether a pass has seen an [`OwnRestriction`] in the spec of `generation`.
+    pub(super) fn needed_own_crd(&self, generation: i64) -> bool {
+        self.condition(NEEDS_OWN_CRD).is_some_and(|condition| condition.message == needs_own_crd(generation))
     }
 
     fn condition(&self, name: &str) -> Option<&Condition> {
@@ -142,6 +154,10 @@ impl<'a> Outcome<'a> {
         }
         let active = self.active.as_ref().map(|active| condition(ACTIVE, active.as_ref().map(|()| ""), false));
         conditions.extend(active.or_else(|| old.condition(ACTIVE).cloned()));
+
+        if self.resource.own_restriction != OwnRestriction::Absent {
+            conditions.push(condition(NEEDS_OWN_CRD, Ok(&needs_own_crd(self.resource.generation)), false));
+        }
 
         // Helm and Flux know only these two types, and wait while one is true.
         if let Err(problem) = &self.synced {

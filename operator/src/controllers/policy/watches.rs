@@ -59,15 +59,20 @@ impl Watches {
         self.datacenters.all().into_iter().filter(|it| it.metadata.deletion_timestamp.is_none()).collect()
     }
 
+    /// Whether Lictor's ServiceIntentions CRD is from before `ports`.
+    pub(super) fn prunes_ports(&self) -> bool {
+        let intentions = self.definitions.get("", &Kind::ServiceIntentions.definition_name());
+        intentions.is_some_and(|crd| crd.is_ours && crd.revision < REVISION_WITH_PORTS)
+    }
+
     pub(crate) fn snapshot(&self) -> Snapshot {
         let listed = |(kind, cache): (&Kind, &Cache<Resource>)| {
             let is_ours = self.definitions.get("", &kind.definition_name()).filter(|it| !it.is_terminating)?.is_ours;
             Some((*kind, Listed { is_ours, resources: cache.listed()? }))
         };
-        let intentions = self.definitions.get("", &Kind::ServiceIntentions.definition_name());
 
         Snapshot {
-            prunes_ports: intentions.is_some_and(|crd| crd.is_ours && crd.revision < REVISION_WITH_PORTS),
+            prunes_ports: self.prunes_ports(),
             datacenters: self.live_datacenters(),
             namespaces: self.namespaces.all().into_iter().map(|it| (it.name.clone(), it)).collect(),
             kinds: self.resources.iter().filter_map(listed).collect(),

@@ -263,8 +263,7 @@ async fn resources_wait_for_the_state_and_are_written_once_it_is_back() {
     use crate::controllers::policy::{Watches, run};
     let (cluster, caches) = (Cluster::new("{}"), crate::controllers::policy::testing::empty_caches());
     cluster.apply(ServiceIntentions, "shop/api", ALLOW_WEB);
-    let revision = json!({ lictor_crds::policy::REVISION_ANNOTATION: "1" });
-    let definition = json!({ "metadata": { "name": ServiceIntentions.definition_name(), "annotations": revision } });
+    let definition = json!({ "metadata": ServiceIntentions.definition()["metadata"] });
     cluster.api.hold(&definition_path(ServiceIntentions), definition);
     let mut present = crate::servers::testing::datacenter(&cluster.api, "dc1");
     present.spec.inject.namespaces = vec!["shop".to_owned()];
@@ -299,4 +298,35 @@ async fn resources_wait_for_the_state_and_are_written_once_it_is_back() {
     caches.datacenters.seed("consul", "dc1", Some(present));
     crate::testing::run_for(std::time::Duration::from_secs(1), &mut running).await;
     assert_eq!(action(&cluster), "allow");
+}
+
+#[tokio::test]
+async fn restriction_that_kubernetes_prunes_stays_until_the_spec_is_edited() {
+    let cases = [
+        (
+            ServiceIntentions,
+            "{destination: {name: api}, sources: [{name: web, action: allow, ports: [80]}]}",
+            ALLOW_WEB,
+        ),
+        (ServiceDefaults, "{protocol: http, externalAuth: {service: opa}}", "{protocol: http}"),
+    ];
+
+    for naming in ["{}", "inject: {naming: Namespaced}"] {
+        for (kind, restricted, pruned) in cases {
+            let cluster = Cluster::new(naming);
+            cluster.apply(kind, "shop/api", restricted);
+            assert_eq!(cluster.settle(&mut job()).await.len(), 1);
+
+            cluster.edit(kind, "shop/api", |object| {
+                object["spec"] = yaml(pruned);
+                object["status"]["observedGeneration"].take();
+            });
+            assert_eq!(cluster.settle(&mut job()).await, [""; 0]);
+            cluster.assert_synced(kind, "shop/api", "Invalid: Kubernetes has dropped");
+
+            cluster.apply(kind, "shop/api", pruned);
+            assert_eq!(cluster.settle(&mut job()).await.len(), 1);
+            assert_eq!(cluster.condition(kind, "shop/api", "NeedsLictorCrd"), "");
+        }
+    }
 }
