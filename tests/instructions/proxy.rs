@@ -1,4 +1,4 @@
-//! HTTP/1.1 requests and gRPC calls through the built-in proxy, with mTLS and a path rule.
+//! HTTP/1.1 requests and gRPC calls through the built-in proxy, with mTLS and a path rule. Then the same requests as TCP.
 //!
 //! The service calls itself, so one process does the work of both sidecars. Its background work is negligible.
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use lictor_tests::process::{lictor, next_address};
 use lictor_tests::{Agent, eventually, http, sized};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -20,10 +20,15 @@ const ALLOCATIONS_MAX: u64 = 30;
 const WARM_UP: u64 = 100;
 const REQUESTS: u64 = 2_000;
 const FURTHER_HEADERS: u64 = 10;
+const INBOUND_PORT: u16 = 21_000;
 const APPLICATION_PORT: u16 = 20_080;
 const UPSTREAM_PORT: u16 = 20_081;
+/// The upstream's port once the proxy has turned off the reuse of mTLS connections.
+const PORT_WITHOUT_REUSE: u16 = 20_082;
 /// The response's status if the request had no certificate header.
 const WITHOUT_CERTIFICATE: u16 = 203;
+/// The same if it had no request ID either.
+const WITHOUT_REQUEST_ID: u16 = 202;
 
 /// Killed on drop.
 struct Proxy(Child);
@@ -75,6 +80,11 @@ async fn requests_stay_within_their_instruction_budgets() {
     let (long, _) = per_request(&mut |times| Box::pin(get(upstream.clone(), FURTHER_HEADERS, times))).await;
     let (call, _) = per_request(&mut |times| Box::pin(grpc::call(upstream.clone(), times))).await;
 
+    switch_to_tcp(&agent, &upstream).await;
+    let (tcp, _) = per_request(&mut |times| Box::pin(get(upstream.clone(), 0, times))).await;
+    let upstream = disable_reuse(&agent).await;
+    let (unframed, _) = per_request(&mut |times| Box::pin(get(upstream.clone(), 0, times))).await;
+
     // The budgets are for outbound and inbound together.
     let results = [
         ("HTTP request", usual, "instructions", sized(128_000, 63_000)),
@@ -82,6 +92,8 @@ async fn requests_stay_within_their_instruction_budgets() {
         ("HTTP request without the certificate header", allocations, "allocations", ALLOCATIONS_MAX),
         ("each further header", (long - bare) / FURTHER_HEADERS, "instructions", sized(3_000, 1_300)),
         ("gRPC call", call, "instructions", sized(320_000, 160_000)),
+        ("TCP request", tcp, "instructions", sized(50_000, 27_000)),
+        ("TCP request without reuse", unframed, "instructions", sized(50_000, 28_000)),
     ];
     for (what, count, unit, budget) in results {
         println!("summary: {what}: {count} {unit}, at most {budget}");
@@ -105,25 +117,60 @@ async fn remove_certificate_header(agent: &Agent, upstream: &str) {
 }
 
 async fn register(agent: &Agent) {
-    let (host, client) = (&agent.address, agent.client());
     let permissions = json!([
         {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
         {"Action": "allow", "HTTP": {"PathPrefix": "/items/", "Methods": ["GET", "POST"]}},
     ]);
-    let upstream = json!({"DestinationName": "web", "LocalBindAddress": host, "LocalBindPort": UPSTREAM_PORT});
-    let proxy = json!({"LocalServiceAddress": host, "Config": {"bind_address": host}, "Upstreams": [upstream]});
-    let sidecar = json!({"Address": host, "Check": {"Name": "alias", "AliasService": "web"}, "Proxy": proxy});
     let sources = json!([{"Name": "web", "Permissions": permissions}]);
-    for (path, body) in [
-        ("/v1/config", json!({"Kind": "service-defaults", "Name": "web", "Protocol": "http"})),
-        ("/v1/config", json!({"Kind": "service-intentions", "Name": "web", "Sources": sources})),
-        (
-            "/v1/agent/service/register",
-            json!({"Name": "web", "Port": APPLICATION_PORT, "Connect": {"SidecarService": sidecar}}),
-        ),
-    ] {
-        eventually(path, START_LIMIT, || client.put_bytes(path, &[], Bytes::from(body.to_string()))).await;
-    }
+
+    put(agent, "/v1/config", &json!({"Kind": "service-defaults", "Name": "web", "Protocol": "http"})).await;
+    put(agent, "/v1/config", &json!({"Kind": "service-intentions", "Name": "web", "Sources": sources})).await;
+    register_service(agent, UPSTREAM_PORT, false).await;
+}
+
+async fn register_service(agent: &Agent, upstream_port: u16, disables_reuse: bool) {
+    let host = &agent.address;
+    let upstream = json!({"DestinationName": "web", "LocalBindAddress": host, "LocalBindPort": upstream_port});
+    let config = json!({"bind_address": host, "disable_connection_reuse": disables_reuse});
+    let proxy = json!({"LocalServiceAddress": host, "Config": config, "Upstreams": [upstream]});
+    let check = json!({"Name": "alias", "AliasService": "web"});
+    let sidecar = json!({"Address": host, "Port": INBOUND_PORT, "Check": check, "Proxy": proxy});
+
+    let service = json!({"Name": "web", "Port": APPLICATION_PORT, "Connect": {"SidecarService": sidecar}});
+    put(agent, "/v1/agent/service/register", &service).await;
+}
+
+async fn put(agent: &Agent, path: &str, body: &Value) {
+    let client = agent.client();
+    eventually(path, START_LIMIT, || client.put_bytes(path, &[], Bytes::from(body.to_string()))).await;
+}
+
+async fn switch_to_tcp(agent: &Agent, upstream: &str) {
+    let sources = json!([{"Name": "web", "Action": "allow"}]);
+    put(agent, "/v1/config", &json!({"Kind": "service-intentions", "Name": "web", "Sources": sources})).await;
+    put(agent, "/v1/config", &json!({"Kind": "service-defaults", "Name": "web", "Protocol": "tcp"})).await;
+
+    wait_for_tcp(upstream).await;
+}
+
+/// Returns the new address of the upstream, which opens with the same update.
+async fn disable_reuse(agent: &Agent) -> String {
+    register_service(agent, PORT_WITHOUT_REUSE, true).await;
+
+    let upstream = format!("{}:{PORT_WITHOUT_REUSE}", agent.address);
+    wait_for_tcp(&upstream).await;
+    upstream
+}
+
+/// Waits until a request arrives without the ID that an HTTP proxy adds.
+async fn wait_for_tcp(upstream: &str) {
+    eventually("requests pass as TCP", START_LIMIT, async || {
+        match http::send(upstream, "", "GET /items/1", "").await {
+            Ok(response) if response.status == WITHOUT_REQUEST_ID => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
 }
 
 /// Responds to every request with one line, and to every gRPC call with its message.
@@ -139,11 +186,21 @@ async fn serve(listener: TcpListener) {
 
             let mut stream = BufReader::new(stream);
             while let Some(request) = read_until(&mut stream, "\r\n\r\n").await {
-                let is_probe = !request.contains("User-Agent: test") && !request.contains("x-forwarded-client-cert");
-                let status = if is_probe { WITHOUT_CERTIFICATE } else { 200 };
+                let status = if request.contains("User-Agent: test") || request.contains("x-forwarded-client-cert") {
+                    200
+                } else if request.contains("x-request-id") {
+                    WITHOUT_CERTIFICATE
+                } else {
+                    WITHOUT_REQUEST_ID
+                };
                 let response =
                     format!("HTTP/1.1 {status} OK\r\nContent-Type: text/plain\r\nContent-Length: 6\r\n\r\nhello\n");
                 stream.write_all(response.as_bytes()).await.expect("the proxy reads the response");
+
+                // Such a client reads until the connection closes.
+                if request.contains(" HTTP/1.0\r\n") {
+                    return;
+                }
             }
         });
     }
