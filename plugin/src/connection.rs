@@ -1,6 +1,7 @@
 //! The Kubernetes client, from kubectl's flags and the kubeconfig.
 
 mod kubeconfig;
+mod retry;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,8 +18,10 @@ use lictor_client::forward_proxy::{self, Proxy, port};
 use lictor_runtime::Resolver;
 use lictor_runtime::transport::Boxed;
 use tokio::net::TcpStream;
+use tower::retry::RetryLayer;
 use tower::{BoxError, ServiceBuilder};
 
+use self::retry::RetryAfter;
 use crate::{Error, Note, Result};
 
 /// The flags of every verb.
@@ -133,6 +136,7 @@ fn build(config: Config, proxy: Option<Proxy>) -> Result<Client, kube::Error> {
         Pool::builder(TokioExecutor::new()).build(config.rustls_https_connector_with_connector(dialer)?);
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
+        .layer(RetryLayer::new(RetryAfter::default()))
         .option_layer(config.auth_layer()?)
         .layer(config.extra_headers_layer()?)
         .map_err(BoxError::from)
@@ -174,6 +178,27 @@ mod tests {
         }
         stream.write_all(response.as_bytes()).await.unwrap();
         String::from_utf8(head).unwrap()
+    }
+
+    #[tokio::test]
+    async fn only_a_postponed_request_is_repeated() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let client = build(Config::new(url.parse().unwrap()), None).unwrap();
+
+        let serving = async {
+            for status in [429, 429, 504] {
+                let head = format!("HTTP/1.1 {status} \r\nretry-after: 0\r\nconnection: close\r\n\r\n");
+                exchange(&mut listener.accept().await.unwrap().0, &head).await;
+            }
+            let _repeated = listener.accept().await;
+        };
+        let result = tokio::select! {
+            result = client.apiserver_version() => result,
+            () = serving => panic!("a request was repeated after a 504"),
+        };
+
+        assert!(matches!(&result, Err(kube::Error::Api(status)) if status.code == 504), "{result:?}");
     }
 
     #[tokio::test]
