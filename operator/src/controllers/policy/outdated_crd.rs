@@ -93,5 +93,6 @@ mod tests {
 
         assert_eq!(outdated, current);
         assert!(apply(&mut foreign, operations()).is_err());
+        assert!(apply(&mut outdated, operations()).is_err(), "a CRD that has the field is not overwritten");
     }
 }
