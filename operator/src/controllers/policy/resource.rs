@@ -258,8 +258,8 @@ impl Resource {
             let guesses = Vec::from_iter(spec["sources"].as_array().into_iter().flatten().map(is_guess));
             let (name, qualified) = scope.qualify(&mut spec);
             let (target, desired) = read_spec(kind, namespace, &name, &spec, true);
-            let desired =
-                self.own_restriction.check(kind).and(qualified).and(desired).and_then(|it| validated.map(|()| it));
+            let desired = self.own_restriction.check(kind).and(qualified).and(desired);
+            let desired = desired.and_then(|desired| validated.map(|()| desired));
 
             // The denial of a guessed name would miss the caller that was meant.
             for (index, is_guess) in guesses.into_iter().enumerate() {
