@@ -132,6 +132,17 @@ fn check_conditions(observed: &ObservedCall, observation: &Observation) -> Check
         return Err("a condition says that all calls are denied, but one succeeds");
     }
 
+    // An authorizer closes the other ports by design. That is a mistake only if an intention lists the port.
+    if observed.failed_step().is_some_and(|step| string(&step["message"]).contains("reads only the main port")) {
+        let mut verdicts = observed.steps.iter().filter(|step| step["name"] == "intention");
+        let is_listed = verdicts.any(|step| string(&step["message"]).contains(" at port "));
+        let mut reasons = [intentions, observation.intentions("*")].into_iter().flatten().filter_map(false_reason);
+        let is_reported = reasons.any(|reason| reason != "Audit");
+
+        let is_wrong = is_listed && !is_reported;
+        return if is_wrong { Err("an authorizer closes a listed port, and no condition says so") } else { Ok(()) };
+    }
+
     let failed_at = observed.failed_step().map(|step| string(&step["name"]));
     if matches!(failed_at, Some("guards" | "authorizer")) && !matches!(reason, Some("DeniesAll" | "BudgetExceeded")) {
         return Err("a guard denies every call, and no condition says so");

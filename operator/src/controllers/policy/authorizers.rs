@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use lictor_client::encode_path;
 use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::Decision;
-use lictor_proxy_config::guards::{AUTHORIZER_NEEDS_HTTP, AuthorizerTarget, Guards, Traffic};
+use lictor_proxy_config::guards::{AUTHORIZER_NEEDS_HTTP, AuthorizerTarget, Traffic};
 use lictor_proxy_config::intentions::{self, ListedIntention};
 use lictor_types::Intention;
 use lictor_types::check::SERF_HEALTH;
+use lictor_types::intention::decide;
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::pass::Pass;
+use super::ports;
 use super::references::KnownServices;
 use super::resource::{Problem, Reason, Resource};
 use crate::servers::ServerError;
@@ -160,16 +161,20 @@ impl<'a> Authorizers<'a> {
         {
             return Ok(Some(format!("no intention allows {source:?} to call its authorizer {service:?}: add one")));
         }
+        if let Some(source) = callers.last()
+            && let Some(rule) = decide(intentions, source, service).and_then(|deciding| deciding.source.port_rule())
+            && ports::closes_main_port(&rule, service, self.services)
+        {
+            return Ok(Some(format!(
+                "the intention that lets {source:?} call its authorizer {service:?} has ports, and they do not open \
+                 the main one: remove them"
+            )));
+        }
         if callers.contains(service) {
             return Ok(Some(format!("the call to its authorizer leads back to {service:?}")));
         }
 
-        let stored = |kind: Kind, name: &str| {
-            let body = self.services.entries.get(&kind).and_then(|stored| stored.get(name)?.body.as_deref());
-            body.and_then(|body| body.parse::<Value>().ok()).unwrap_or_default()
-        };
-        let entries = [&stored(Kind::ProxyDefaults, "global"), &stored(Kind::ServiceDefaults, service)];
-        let guards = Guards::from_entries(service, &entries);
+        let guards = self.services.guards(service);
         let targets = Vec::from_iter(guards.authorizers.iter().map(|authorizer| authorizer.target.clone()));
         let cause = match guards.denial(Traffic::Inbound) {
             Some(cause) => Some(cause.to_owned()),

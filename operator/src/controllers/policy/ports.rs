@@ -1,5 +1,8 @@
 //! Whether the ports of a ServiceIntentions open what they name, in each pod of its destination. Pure.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use lictor_crds::policy::Kind;
 use lictor_types::intention::WILDCARD;
 use lictor_types::intention_ports::{DeclaredPorts, NameError, PortRule, PortSelector};
@@ -29,9 +32,13 @@ pub(super) fn check(resource: &Resource, known: &KnownServices<'_>, reads_protoc
     }
 
     let mut receivers = Vec::new();
+    let mut with_authorizer = BTreeSet::new();
     for (service, pods) in known.workloads.mesh_services() {
         if wildcards::matches(&resource.target, service) {
             receivers.extend(pods.iter().map(|pod| Receiver::new(service, pod, known, reads_protocols)));
+            if !known.guards(service).authorizers.is_empty() {
+                with_authorizer.insert(service.as_str());
+            }
         }
     }
 
@@ -42,8 +49,24 @@ pub(super) fn check(resource: &Resource, known: &KnownServices<'_>, reads_protoc
             check_numbers(field, rule, &receivers)?;
         }
         check_protocols(field, rule, &receivers, known)?;
+        for receiver in receivers.iter().filter(|receiver| with_authorizer.contains(receiver.service)) {
+            check_authorized_ports(field, rule, receiver)?;
+        }
     }
     Ok(())
+}
+
+/// Whether `rule` lets no call reach the main port of any pod of `service`. False for a service without pods.
+pub(super) fn closes_main_port(rule: &PortRule, service: &str, known: &KnownServices<'_>) -> bool {
+    let pods = known.workloads.pods_of(service);
+    let can_apply = rule.permissions.is_empty() || has_http_protocol(service, known);
+    let is_open = |pod: &Arc<CachedPod>| {
+        // The protocols of the other ports do not matter here.
+        let Receiver { main_port, declared, .. } = Receiver::new(service, pod, known, false);
+        main_port.is_none_or(|port| can_apply && declared.selects(&rule.ports, port))
+    };
+
+    !pods.is_empty() && !pods.iter().any(is_open)
 }
 
 /// Of the many services of a wildcard, only one needs to have a name.
@@ -120,6 +143,20 @@ fn check_protocols(
         }
     }
     Ok(())
+}
+
+/// An authorizer closes every port of its service but the main one.
+fn check_authorized_ports(field: &str, rule: &PortRule, receiver: &Receiver<'_>) -> Result<(), Problem> {
+    let Receiver { pod, main_port, declared, .. } = receiver;
+    let mut ports = rule.ports.iter().filter_map(|selector| declared.resolve(selector).ok());
+    let Some(port) = ports.find(|port| Some(*port) != *main_port) else { return Ok(()) };
+
+    let message = format!(
+        "{field}: every call at port {port} of the pod {}/{} is denied, because its authorizer reads only the main \
+         port: make the port a service of its own",
+        pod.namespace, pod.name
+    );
+    Err(Problem::new(Reason::DeniesAll, message))
 }
 
 /// Whether the stored entries give the main port of `service` an HTTP protocol.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use lictor_crds::policy::Kind;
+use lictor_proxy_config::guards::Guards;
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespaced::split;
 use lictor_types::{SourceIntention, intention_jwt};
@@ -182,6 +183,19 @@ impl KnownServices<'_> {
         let message =
             format!("no mesh service is named {service:?}, so {effect}: correct the name, or deploy the service");
         Err(Problem::new(Reason::UnknownService, message))
+    }
+
+    /// The guards that the stored entries give `service`.
+    pub(super) fn guards(&self, service: &str) -> Guards {
+        let stored = |kind: Kind, name: &str| {
+            let body = self.entries.get(&kind).and_then(|stored| stored.get(name)?.body.as_deref());
+            body.and_then(|body| body.parse::<Value>().ok()).unwrap_or_default()
+        };
+
+        Guards::from_entries(
+            service,
+            &[&stored(Kind::ProxyDefaults, "global"), &stored(Kind::ServiceDefaults, service)],
+        )
     }
 
     /// Whether `name` is a service, or has routes that may lead to one.

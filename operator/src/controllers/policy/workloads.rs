@@ -107,6 +107,11 @@ impl Workloads {
         Some(&self.mesh_services.get(name)?.pods.first()?.namespace)
     }
 
+    /// The pods of the mesh service `name`, in lower case.
+    pub(super) fn pods_of(&self, name: &str) -> &[Arc<CachedPod>] {
+        self.mesh_services.get(name).map_or(&[], |service| &service.pods)
+    }
+
     /// The name and the pods of each mesh service.
     pub(super) fn mesh_services(&self) -> impl Iterator<Item = (&String, &[Arc<CachedPod>])> {
         self.mesh_services.iter().map(|(name, service)| (name, &service.pods[..]))

@@ -63,6 +63,32 @@ async fn authorizer_must_exist_be_healthy_and_admit_the_service() {
 }
 
 #[tokio::test]
+async fn ports_of_an_authorizers_intention_must_open_its_main_port() {
+    let denied = "DeniesAll: all calls are denied: the intention that lets \"shop_api\" call its authorizer";
+    let permissions = json!([{ "Action": "allow", "HTTP": { "PathPrefix": "/" } }]);
+    for (protocol, mut intention, expected) in [
+        ("tcp", json!({ "Ports": [9102, "metrics"] }), denied),
+        ("tcp", json!({ "Ports": [9102, 8080] }), ENFORCED),
+        ("tcp", json!({ "Ports": ["web"] }), ENFORCED),
+        ("tcp", json!({ "Ports": ["web"], "PortPermissions": permissions }), denied),
+        ("http", json!({ "Ports": ["web"], "PortPermissions": permissions }), ENFORCED),
+    ] {
+        let mut cluster = MeshCluster::new(KUBERNETES);
+        cluster.start("shop_api");
+        cluster.start("shop_opa");
+        cluster.apply(ServiceDefaults, "shop/api", WITH_AUTHORIZER);
+        cluster.apply(ServiceDefaults, "shop/opa", &format!("protocol: {protocol}"));
+        seed_chain(&cluster, "shop_opa", protocol);
+
+        intention["SourceName"] = "shop_api".into();
+        intention["DestinationName"] = "shop_opa".into();
+        seed_authorizer(&cluster, "passing", json!([intention]));
+
+        assert_starts(&enforced(&mut cluster, ServiceDefaults).await, expected);
+    }
+}
+
+#[tokio::test]
 async fn audit_mode_hides_no_misspelt_namespace() {
     let mut cluster = MeshCluster::new(KUBERNETES);
     cluster.start("shop_api");

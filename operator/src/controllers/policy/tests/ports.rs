@@ -1,6 +1,6 @@
 //! The ports of a ServiceIntentions.
 
-use lictor_crds::policy::Kind::ServiceIntentions;
+use lictor_crds::policy::Kind::{ServiceDefaults, ServiceIntentions};
 use serde_json::json;
 
 use super::cluster::{KUBERNETES, MeshCluster, intentions};
@@ -56,6 +56,23 @@ async fn port_that_opens_nothing_is_reported() {
         let enforced = apply(&mut cluster, destination, &format!("{{name: web, {effect}, ports: [{port}]}}")).await;
 
         assert!(enforced.starts_with(reason) && enforced.contains(cause), "{port}: {enforced}");
+    }
+}
+
+#[tokio::test]
+async fn port_that_an_authorizer_closes_is_reported() {
+    for (destination, ports, expected) in [
+        ("api", "http, grpc", "DeniesAll: spec.sources[0].ports: every call at port 9000 of the pod shop/shop_api"),
+        ("*", "grpc", "DeniesAll: spec.sources[0].ports: every call at port 9000 of the pod shop/shop_api"),
+        ("api", "http", "Enforced: "),
+    ] {
+        let mut cluster = cluster();
+        cluster.apply(ServiceDefaults, "shop/api", "{protocol: http, externalAuth: {localPort: 9191}}");
+
+        let enforced =
+            apply(&mut cluster, destination, &format!("{{name: web, action: allow, ports: [{ports}]}}")).await;
+
+        assert!(enforced.starts_with(expected), "{ports}: {enforced}");
     }
 }
 
