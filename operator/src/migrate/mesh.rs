@@ -139,8 +139,15 @@ impl<'a> Mesh<'a> {
                 lines.push(format!("whether {name:?} of {owner} exists: its workload is not in the input"));
             }
         }
-        for name in authorizers.filter(|name| has_routes(name) || has_guards(name)) {
-            lines.push(format!("whether the authorizer {name:?} of {owner} accepts calls: it has routes or guards"));
+        for name in authorizers {
+            let cause = if has_routes(name) || has_guards(name) {
+                "it has routes or guards"
+            } else if self.sources_of(name).any(|source| source["Ports"].is_array()) {
+                "its intentions have ports"
+            } else {
+                continue;
+            };
+            lines.push(format!("whether the authorizer {name:?} of {owner} accepts calls: {cause}"));
         }
         lines
     }
