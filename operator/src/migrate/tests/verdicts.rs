@@ -191,6 +191,9 @@ fn authorizer_needs_an_intention() {
     let redirect = resource("ServiceResolver", "{redirect: {service: api}}").replacen("name: api", "name: authz", 1);
     assert!(report(&(allowed.clone() + &redirect)).skipped.iter().any(|line| line.contains("has routes or guards")));
 
+    let with_ports = allowed.replace("action: allow", "action: allow, ports: [9102]");
+    assert!(report(&with_ports).skipped.iter().any(|line| line.contains("its intentions have ports")));
+
     assert_worst(&(guarded + &intentions.replace("allow", "deny")), Warning, "the authorizer \"authz\"");
     assert_worst(&allowed.replace("protocol: http, ", ""), Warning, "needs HTTP");
 }
