@@ -216,7 +216,13 @@ fn check_intention(mesh: &RunningMesh<'_>, source: &str, destination: &str) -> O
 /// The requests and the decision of the topology tab.
 fn verdict_of_ui(mesh: &RunningMesh<'_>, source: &str, destination: &str) -> Outcome<Verdict> {
     let [source, destination, of_namespace] = [source, destination, "*"].map(|name| mesh.spec.mesh_name(name));
-    let intentions = mesh.get("connect/intentions")?;
+    let mut intentions = mesh.get("connect/intentions")?;
+    let is_listed = intentions.as_array().into_iter().flatten().any(|listed| listed["DestinationName"] == destination);
+    if !is_listed && destination.contains('_') {
+        intentions =
+            mesh.get(&format!("connect/intentions/match?by=destination&name={destination}"))?[&destination].take();
+    }
+
     let find = |from: &str, to: &str| {
         intentions
             .as_array()?

@@ -123,8 +123,26 @@ async function declaredUpstreams({ dc, service, signal }: Inputs): Promise<Neigh
   return resolved.flat();
 }
 
+/** The list has a namespace's wildcard only for the services that have run, so another one needs a request. */
+async function intentionsTo({ intentions, signal }: Inputs, dc: string, destination: string): Promise<Intention[]> {
+  const isListed = intentions.some((intention) => intention.DestinationName === destination);
+  if (isListed || !destination.includes("_")) return intentions;
+
+  const url = v1(dc, ["connect", "intentions", "match"], { by: "destination", name: destination });
+  try {
+    return (await ask<Record<string, Intention[] | null>>(url, { signal })).data[destination] ?? [];
+  } catch (error) {
+    if (isDenied(error)) return intentions;
+    throw error;
+  }
+}
+
 /** The server decides, because ACLs may hide intentions from the list and only the server knows the default policy. */
-async function decide({ intentions, signal }: Inputs, dc: string, source: string, destination: string): Promise<Decision> {
+async function decide(inputs: Inputs, dc: string, source: string, destination: string): Promise<Decision> {
+  const { signal } = inputs;
+  const intentions = await intentionsTo(inputs, dc, destination).catch(() => undefined);
+  if (!intentions) return "unknown";
+
   // The check endpoint reports every intention with permissions or ports as a denial.
   const intention = effectiveIntention(intentions, source, destination);
   if (intention?.Ports?.length) return "ports";
