@@ -219,7 +219,7 @@ impl Adoption<'_> {
 
         self.progress("fencing Consul; writes fail from now on");
         fence::raise(self, &agents).await?;
-        let fenced = Instant::now();
+        let fenced = *record.fenced_at.insert(Instant::now());
 
         // After another run has switched, an import would delete its clients' writes.
         record.claim(self).await?;
@@ -267,8 +267,8 @@ impl Adoption<'_> {
         }
         self.progress(&format!("{error}; going back"));
 
-        match undo::reopen_consul(self, record).await {
-            Ok(_) => error.with_fix("Consul serves as before"),
+        match undo::before_switch(self, record).await {
+            Ok(()) => error.with_fix("Consul serves as before"),
             Err(cause) if cause.is_conflict() => cause,
             Err(cause) => error.with_fix(&format!("Consul may be fenced still ({cause}): run {}", self.undo_command())),
         }

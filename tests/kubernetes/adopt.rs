@@ -27,6 +27,8 @@ const STEPS: [&str; 6] = [
     "switching the Services",
     "registering the agents",
 ];
+/// From this step on, Consul may be fenced.
+const FIRST_FENCED: usize = 1;
 /// From this step on, clients may write to Lictor.
 const FIRST_SWITCHED: usize = 4;
 const KEYS: usize = 100_000;
@@ -94,6 +96,10 @@ pub(crate) fn undo_follows_every_step(Fixture { harness, .. }: &Fixture) -> Outc
             return Err(format!("it has lost {:?}, or listed nothing", clients.missing(&before)?));
         }
         clients.never_shared_the_lock(0)?;
+        // Consul's restart ends a session only at times, so the check above does not show the wait.
+        if number >= FIRST_FENCED && !output.contains("for the old locks") {
+            return Err("it has not waited for the locks".to_owned());
+        }
 
         drop(clients);
         reset(harness, &addresses)?;

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::PostParams;
 use kube::{Api, ResourceExt};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::catalog_sync::CatalogSync;
 use super::registrations::Registrations;
@@ -62,6 +63,9 @@ pub(super) struct Record {
     pub controllers: BTreeMap<String, controllers::Original>,
     #[serde(default)]
     pub catalog_sync: CatalogSync,
+    /// When this run has completed the fence.
+    #[serde(skip)]
+    pub fenced_at: Option<Instant>,
     /// Of the Secret. A second command that runs meanwhile fails at its next write.
     #[serde(skip)]
     resource_version: Option<String>,

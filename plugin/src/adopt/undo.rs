@@ -30,7 +30,7 @@ pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<
     (adoption.cluster.note)(&consequence);
 
     if record.stage == Stage::Copying {
-        reopen_consul(adoption, record).await?;
+        before_switch(adoption, record).await?;
         return Ok(Report::text("Consul serves again."));
     }
 
@@ -47,8 +47,28 @@ pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<
     Ok(with_rejections(summary, &rejections))
 }
 
+/// Goes back while no client has reached Lictor.
+///
+/// A Consul that restarts can deregister a node that rejoins late, and with it the node's sessions. Their holders could
+/// not learn that behind the fence, so their locks must expire before another client can take one.
+pub(super) async fn before_switch(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
+    let since = record.fenced_at.unwrap_or_else(Instant::now);
+    let may_be_fenced = !record.needs_preparation;
+
+    if may_be_fenced && since.elapsed() < record.lock_wait {
+        adoption.progress("Ctrl-C lifts the fence at once, but two clients may then hold one lock");
+        tokio::select! {
+            () = adoption.wait_for_locks(since, record.lock_wait) => {}
+            Ok(()) = tokio::signal::ctrl_c() => {}
+        }
+    }
+
+    // No registration has moved yet, so none is rejected.
+    reopen_consul(adoption, record).await.map(drop)
+}
+
 /// Lifts the fence. Lictor must have no clients. Returns the registrations that Consul has rejected.
-pub(super) async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) -> Result<Vec<String>> {
+async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) -> Result<Vec<String>> {
     // After another run has switched, an open Consul would accept writes beside Lictor.
     record.claim(adoption).await?;
     adoption.progress("lifting the fence");
