@@ -217,6 +217,8 @@ impl Adoption<'_> {
         record.claim(self).await?;
         let agents = fence::prepare(self, &agents).await?;
 
+        record.is_before_fence = false;
+        record.claim(self).await?;
         self.progress("fencing Consul; writes fail from now on");
         fence::raise(self, &agents).await?;
         let fenced = *record.fenced_at.insert(Instant::now());
@@ -229,7 +231,13 @@ impl Adoption<'_> {
             import::copy(self, leader, &lictor, Strictness::Fenced),
             each(&agents, registrations::read),
         )?;
-        record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
+        let lock_wait = locks::wait(&held, self.flags.lock_wait)?;
+        if lock_wait > record.lock_wait {
+            // An undo after a kill must wait as long.
+            record.lock_wait = lock_wait;
+            record.claim(self).await?;
+        }
+
         // They are saved only with the switch, after which a failure would no longer lift the fence.
         record::require_room(&registrations)?;
         record.registrations = registrations;
@@ -267,8 +275,12 @@ impl Adoption<'_> {
         }
         self.progress(&format!("{error}; going back"));
 
-        match undo::before_switch(self, record).await {
-            Ok(()) => error.with_fix("Consul serves as before"),
+        let reopened = async {
+            undo::wait_behind_fence(self, record).await?;
+            undo::reopen_consul(self, record).await
+        };
+        match reopened.await {
+            Ok(_) => error.with_fix("Consul serves as before"),
             Err(cause) if cause.is_conflict() => cause,
             Err(cause) => error.with_fix(&format!("Consul may be fenced still ({cause}): run {}", self.undo_command())),
         }

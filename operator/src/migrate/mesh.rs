@@ -107,8 +107,8 @@ impl<'a> Mesh<'a> {
         !default_allow
     }
 
-    /// A line for each service that `resource` needs and that the input lacks, and for each authorizer whose call is
-    /// not followed.
+    /// A line for each service that `resource` needs and that the input lacks, for each authorizer whose call is
+    /// not followed, and for its ports.
     pub(super) fn unread_services(&self, resource: &Resource) -> Vec<String> {
         let Ok(desired) = &resource.desired else { return Vec::new() };
         let authorizers = desired.authorizers.iter().filter_map(|target| match target {
@@ -148,6 +148,10 @@ impl<'a> Mesh<'a> {
                 continue;
             };
             lines.push(format!("whether the authorizer {name:?} of {owner} accepts calls: {cause}"));
+        }
+
+        if !desired.port_rules.is_empty() {
+            lines.push(format!("whether the ports of {owner} open anything: that depends on the running pods"));
         }
         lines
     }

@@ -58,6 +58,9 @@ pub(super) struct Record {
     /// Whether the datacenter's configuration and the rehearsal are still due. Release 0.5.0 wrote none of the following.
     #[serde(default)]
     pub needs_preparation: bool,
+    /// Whether no agent has been restarted for the fence yet.
+    #[serde(default)]
+    pub is_before_fence: bool,
     /// The Deployments that are stopped, by name.
     #[serde(default)]
     pub controllers: BTreeMap<String, controllers::Original>,
@@ -126,6 +129,7 @@ impl Record {
         self.catalog_sync = CatalogSync::find(&deployments);
 
         self.needs_preparation = true;
+        self.is_before_fence = true;
         self.config_maps = pods.iter().filter_map(config_directory).map(|directory| directory.config_map).collect();
         self.registrations.clear();
         self.lock_wait = lock_wait;

@@ -30,8 +30,12 @@ pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<
     (adoption.cluster.note)(&consequence);
 
     if record.stage == Stage::Copying {
-        before_switch(adoption, record).await?;
-        return Ok(Report::text("Consul serves again."));
+        wait_behind_fence(adoption, record).await?;
+        return tokio::select! {
+            reopened = reopen_consul(adoption, record) => reopened.map(|_| Report::text("Consul serves again.")),
+            // The wait's handler has replaced the default, which ends the process.
+            Ok(()) = tokio::signal::ctrl_c() => Err(Error::new("interrupted").with_fix("run this command again")),
+        };
     }
 
     record.save(adoption, Stage::Undoing).await?;
@@ -47,28 +51,29 @@ pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<
     Ok(with_rejections(summary, &rejections))
 }
 
-/// Goes back while no client has reached Lictor.
+/// Waits for Consul's locks, before going back from a run that has not switched.
 ///
 /// A Consul that restarts can deregister a node that rejoins late, and with it the node's sessions. Their holders could
 /// not learn that behind the fence, so their locks must expire before another client can take one.
-pub(super) async fn before_switch(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
+pub(super) async fn wait_behind_fence(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
     let since = record.fenced_at.unwrap_or_else(Instant::now);
-    let may_be_fenced = !record.needs_preparation;
-
-    if may_be_fenced && since.elapsed() < record.lock_wait {
-        adoption.progress("Ctrl-C lifts the fence at once, but two clients may then hold one lock");
-        tokio::select! {
-            () = adoption.wait_for_locks(since, record.lock_wait) => {}
-            Ok(()) = tokio::signal::ctrl_c() => {}
-        }
+    let wait = record.lock_wait.max(adoption.flags.lock_wait.unwrap_or_default());
+    if record.is_before_fence || since.elapsed() >= wait {
+        return Ok(());
     }
 
-    // No registration has moved yet, so none is rejected.
-    reopen_consul(adoption, record).await.map(drop)
+    // Another run must not switch meanwhile.
+    record.claim(adoption).await?;
+    adoption.progress("Ctrl-C lifts the fence at once, but two clients may then hold one lock");
+    tokio::select! {
+        () = adoption.wait_for_locks(since, wait) => {}
+        Ok(()) = tokio::signal::ctrl_c() => {}
+    }
+    Ok(())
 }
 
 /// Lifts the fence. Lictor must have no clients. Returns the registrations that Consul has rejected.
-async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) -> Result<Vec<String>> {
+pub(super) async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) -> Result<Vec<String>> {
     // After another run has switched, an open Consul would accept writes beside Lictor.
     record.claim(adoption).await?;
     adoption.progress("lifting the fence");

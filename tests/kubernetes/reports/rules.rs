@@ -132,12 +132,11 @@ fn check_conditions(observed: &ObservedCall, observation: &Observation) -> Check
         return Err("a condition says that all calls are denied, but one succeeds");
     }
 
-    // An authorizer closes the other ports by design. That is a mistake only if an intention lists the port.
+    // An authorizer closes the other ports by design. That is a mistake only if the service's own intention lists one.
     if observed.failed_step().is_some_and(|step| string(&step["message"]).contains("reads only the main port")) {
-        let mut verdicts = observed.steps.iter().filter(|step| step["name"] == "intention");
-        let is_listed = verdicts.any(|step| string(&step["message"]).contains(" at port "));
-        let mut reasons = [intentions, observation.intentions("*")].into_iter().flatten().filter_map(false_reason);
-        let is_reported = reasons.any(|reason| reason != "Audit");
+        let mut sources = intentions.into_iter().flat_map(|intentions| items(&intentions["spec"]["sources"]));
+        let is_listed = sources.any(|source| source["name"] == observed.call.caller && source["ports"].is_array());
+        let is_reported = intentions.and_then(false_reason).is_some_and(|reason| reason != "Audit");
 
         let is_wrong = is_listed && !is_reported;
         return if is_wrong { Err("an authorizer closes a listed port, and no condition says so") } else { Ok(()) };
@@ -168,11 +167,7 @@ fn check_migration(resource: &Value, observation: &Observation) -> Checked {
         format!("{} {}/{} ", string(&resource["kind"]), string(&resource["metadata"]["namespace"]), name(resource));
     let is_unchecked = items(&observation.migration["skipped"]).any(|line| string(line).contains(&id));
 
-    // consul-k8s has no such field, and whether it opens a port depends on the running pods.
-    let has_ports = items(&resource["spec"]["sources"]).any(|source| source["ports"].is_array());
-
     match false_reason(resource) {
-        Some("UnknownPort" | "DeniesAll" | "OldSidecar") if has_ports => Ok(()),
         None if finding["result"] == "refused" => Err("migrate check refuses a resource that is enforced"),
         // These are the user's choice, and the datacenter's.
         None | Some("Audit" | "Bypassed") => Ok(()),

@@ -167,7 +167,7 @@ impl<'a> Authorizers<'a> {
         {
             return Ok(Some(format!(
                 "the intention that lets {source:?} call its authorizer {service:?} has ports, and they do not open \
-                 the main one: remove them"
+                 the main one: allow that port in the authorizer's own intention"
             )));
         }
         if callers.contains(service) {

@@ -1,6 +1,5 @@
 //! Whether the ports of a ServiceIntentions open what they name, in each pod of its destination. Pure.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lictor_crds::policy::Kind;
@@ -32,25 +31,24 @@ pub(super) fn check(resource: &Resource, known: &KnownServices<'_>, reads_protoc
     }
 
     let mut receivers = Vec::new();
-    let mut with_authorizer = BTreeSet::new();
     for (service, pods) in known.workloads.mesh_services() {
         if wildcards::matches(&resource.target, service) {
             receivers.extend(pods.iter().map(|pod| Receiver::new(service, pod, known, reads_protocols)));
-            if !known.guards(service).authorizers.is_empty() {
-                with_authorizer.insert(service.as_str());
-            }
         }
     }
 
     let is_wildcard = resource.target.ends_with(WILDCARD);
+    // A wildcard's port may be meant for other services than those with an authorizer.
+    let has_authorizer = !is_wildcard && !known.guards(&resource.target).authorizers.is_empty();
+
     for (field, rule) in rules {
         check_names(field, rule, &receivers, is_wildcard)?;
         if !is_wildcard {
             check_numbers(field, rule, &receivers)?;
         }
         check_protocols(field, rule, &receivers, known)?;
-        for receiver in receivers.iter().filter(|receiver| with_authorizer.contains(receiver.service)) {
-            check_authorized_ports(field, rule, receiver)?;
+        if has_authorizer {
+            receivers.iter().try_for_each(|receiver| check_authorized_ports(field, rule, receiver))?;
         }
     }
     Ok(())
@@ -153,7 +151,7 @@ fn check_authorized_ports(field: &str, rule: &PortRule, receiver: &Receiver<'_>)
 
     let message = format!(
         "{field}: every call at port {port} of the pod {}/{} is denied, because its authorizer reads only the main \
-         port: make the port a service of its own",
+         port: make the port a service of its own, with its own intention",
         pod.namespace, pod.name
     );
     Err(Problem::new(Reason::DeniesAll, message))

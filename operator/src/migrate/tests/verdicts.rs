@@ -192,7 +192,9 @@ fn authorizer_needs_an_intention() {
     assert!(report(&(allowed.clone() + &redirect)).skipped.iter().any(|line| line.contains("has routes or guards")));
 
     let with_ports = allowed.replace("action: allow", "action: allow, ports: [9102]");
-    assert!(report(&with_ports).skipped.iter().any(|line| line.contains("its intentions have ports")));
+    for expected in ["its intentions have ports", "whether the ports of ServiceIntentions"] {
+        assert!(report(&with_ports).skipped.iter().any(|line| line.contains(expected)), "{expected}");
+    }
 
     assert_worst(&(guarded + &intentions.replace("allow", "deny")), Warning, "the authorizer \"authz\"");
     assert_worst(&allowed.replace("protocol: http, ", ""), Warning, "needs HTTP");

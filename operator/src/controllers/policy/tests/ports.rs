@@ -63,7 +63,7 @@ async fn port_that_opens_nothing_is_reported() {
 async fn port_that_an_authorizer_closes_is_reported() {
     for (destination, ports, expected) in [
         ("api", "http, grpc", "DeniesAll: spec.sources[0].ports: every call at port 9000 of the pod shop/shop_api"),
-        ("*", "grpc", "DeniesAll: spec.sources[0].ports: every call at port 9000 of the pod shop/shop_api"),
+        ("*", "8080, 9090", "Enforced: "),
         ("api", "http", "Enforced: "),
     ] {
         let mut cluster = cluster();
