@@ -38,6 +38,7 @@ mod restart;
 mod restrictions;
 mod running;
 mod server_names;
+mod sessions;
 mod settings;
 mod snapshot;
 mod sources;
@@ -58,9 +59,11 @@ use crate::servers::Servers;
 use crate::{Error, Report, Result};
 use agent::{Agent, each};
 use configuration::Configuration;
+use contents::Contents;
 use import::Strictness;
 use record::{Record, Stage};
 use release::Release;
+use sessions::Sessions;
 pub(crate) use switch::is_reverted;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -195,10 +198,7 @@ impl Adoption<'_> {
         configuration.apply(self).await?;
 
         self.progress("rehearsing the import while Consul serves");
-        let held =
-            import::copy(self, Agent::leader(agents).await?, &self.lictor().await?, Strictness::Rehearsal).await?;
-        // The fence may end a session before it is read again, and its holder would not know.
-        record.lock_wait = record.lock_wait.max(locks::wait(&held, self.flags.lock_wait)?);
+        import::copy(self, Agent::leader(agents).await?, &self.lictor().await?, Strictness::Rehearsal).await?;
         switch::rehearse_node_agents(self, agents).await?;
         fence::shorten_restart(agents).await;
 
@@ -216,11 +216,7 @@ impl Adoption<'_> {
         let lictor = self.lictor().await?;
         record.claim(self).await?;
         let agents = fence::prepare(self, &agents).await?;
-
-        record.is_before_fence = false;
-        record.claim(self).await?;
-        self.progress("fencing Consul; writes fail from now on");
-        fence::raise(self, &agents).await?;
+        let sessions = self.fence(record, &agents).await?;
         let fenced = *record.fenced_at.insert(Instant::now());
 
         // After another run has switched, an import would delete its clients' writes.
@@ -231,7 +227,7 @@ impl Adoption<'_> {
             import::copy(self, leader, &lictor, Strictness::Fenced),
             each(&agents, registrations::read),
         )?;
-        let lock_wait = locks::wait(&held, self.flags.lock_wait)?;
+        let lock_wait = locks::wait(&held, self.flags.lock_wait)?.max(sessions.wait_for_ended(self).await?);
         if lock_wait > record.lock_wait {
             // An undo after a kill must wait as long.
             record.lock_wait = lock_wait;
@@ -249,6 +245,27 @@ impl Adoption<'_> {
 
         self.wait_for_locks(fenced, record.lock_wait).await;
         fence::verify(&agents).await
+    }
+
+    /// Raises the fence. Returns the sessions that Consul had until then.
+    async fn fence<'a>(&self, record: &mut Record, agents: &'a [Agent]) -> Result<Sessions<'a>> {
+        let leader = Agent::leader(agents).await?;
+
+        // Going back must wait for these locks, also after a kill and without another snapshot.
+        if record.is_before_fence {
+            let contents = self.until_saved("Consul's locks", async || Contents::read_consul(&leader.client).await);
+            record.lock_wait = record.lock_wait.max(locks::wait(&contents.await?.holders, self.flags.lock_wait)?);
+        }
+        let mut sessions = Sessions::read(self, leader).await?;
+
+        record.is_before_fence = false;
+        record.claim(self).await?;
+        self.progress("fencing Consul; writes fail from now on");
+        tokio::select! {
+            raised = fence::raise(self, agents) => raised?,
+            never = sessions.watch() => match never {},
+        }
+        Ok(sessions)
     }
 
     /// Returns the registrations that Lictor has rejected.

@@ -2,6 +2,7 @@
 
 mod clients;
 pub(crate) mod harm;
+pub(crate) mod locks;
 pub(crate) mod setup;
 pub(crate) mod twin;
 mod vault;

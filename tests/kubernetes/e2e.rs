@@ -458,6 +458,7 @@ fn adopt() {
         phase("override", 600, adopt::harm::overridden_fence_restarts_nothing),
         phase("guide", 1200, adopt::guide_moves_vault_with_acls),
         phase("undo", 2400, adopt::undo_follows_every_step),
+        phase("late-locks", 900, adopt::locks::late_locks_are_waited_for),
         phase("continue", 900, adopt::command_continues_after_every_step),
         phase("size", 900, adopt::hundred_thousand_keys_move),
     ];

@@ -53,11 +53,12 @@ pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<
 
 /// Waits for Consul's locks, before going back from a run that has not switched.
 ///
-/// A Consul that restarts can deregister a node that rejoins late, and with it the node's sessions. Their holders could
-/// not learn that behind the fence, so their locks must expire before another client can take one.
+/// Each restart can [end sessions](super::sessions), so their locks must expire before another client can take one.
 pub(super) async fn wait_behind_fence(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
     let since = record.fenced_at.unwrap_or_else(Instant::now);
-    let wait = record.lock_wait.max(adoption.flags.lock_wait.unwrap_or_default());
+    // A run that fails has applied the flag to the locks that it found. One that was killed may have lacked the flag.
+    let requested = adoption.flags.lock_wait.filter(|_| adoption.flags.undo);
+    let wait = record.lock_wait.max(requested.unwrap_or_default());
     if record.is_before_fence || since.elapsed() >= wait {
         return Ok(());
     }
