@@ -31,6 +31,8 @@ use steps::Step;
 const STEPS_PER_SEED: usize = 20;
 /// Longer than Consul and Lictor retain a tombstone.
 const TOMBSTONES_EXPIRE: Duration = Duration::from_secs(17 * 60);
+/// The first seeds of a run, which find the faults of release 0.5.0. A long run waits for their tombstones to expire.
+const CONTROL_SEEDS: u64 = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_serves_what_consul_serves() {
@@ -44,20 +46,20 @@ async fn store_serves_what_consul_serves() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "left to --full: needs the binary of release 0.5.0, and 17 minutes"]
 async fn seeds_find_the_faults_of_0_5_0() {
-    let faults = run(&V0_5_0.binary(), 8, TOMBSTONES_EXPIRE).await.join("\n");
+    let faults = run(&V0_5_0.binary(), CONTROL_SEEDS, TOMBSTONES_EXPIRE).await.join("\n");
 
     for symptom in ["only our index changed", "TaggedAddresses: null and {}", "status 200 and 413"] {
         assert!(faults.contains(symptom), "no seed shows {symptom:?}:\n{faults}");
     }
 }
 
-/// Plays `seeds`, and reads all that they have written again once the clusters have the given `age`.
+/// Plays `seeds`, and reads all that they have written again once the control seeds' writes have the given `age`.
 async fn run(binary: &Path, seeds: u64, age: Duration) -> Vec<String> {
     let consul = consul::debian(&crate::cache()).expect("Debian's Consul");
     let (theirs, ours) = join(Cluster::start(&consul), Cluster::start(binary)).await;
     let mut twins =
         Twins { clusters: [theirs, ours], views: BTreeMap::new(), context: String::new(), faults: Vec::new() };
-    let started = Instant::now();
+    let mut last_control_write = Instant::now();
 
     let first = setting("LICTOR_FIRST_SEED").unwrap_or(0);
     for seed in first..first + seeds {
@@ -74,10 +76,14 @@ async fn run(binary: &Path, seeds: u64, age: Duration) -> Vec<String> {
                 twins.read(rng.below(AGENTS as u64) as usize, view).await;
             }
         }
+
+        if seed < first + CONTROL_SEEDS {
+            last_control_write = Instant::now();
+        }
     }
 
     twins.context = "after all seeds".into();
-    sleep(age.saturating_sub(started.elapsed())).await;
+    sleep(age.saturating_sub(last_control_write.elapsed())).await;
     twins.send(0, "PUT /v1/kv/last", "").await;
     for view in Vec::from_iter(twins.views.keys().cloned()) {
         twins.read(0, view).await;
