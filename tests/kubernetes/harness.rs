@@ -247,6 +247,26 @@ impl Harness {
         self.kubectl(&["apply", "-f", &file]).map(drop)
     }
 
+    /// Deletes the pods of a StatefulSet that `selection` names, and waits until each is gone or replaced.
+    ///
+    /// kubectl's own wait can take a replacement for the deleted pod, and then never ends (kubernetes/kubernetes#135562).
+    pub(crate) fn delete_stateful_pods(&self, namespace: &str, selection: &[&str], flags: &[&str]) -> Outcome {
+        let ids = |selection: &[&str]| {
+            let output = "-o=custom-columns=:metadata.uid";
+            self.kubectl(&[&["get", "pods", "-n", namespace, "--no-headers", output], selection].concat())
+        };
+        let deleted = ids(selection)?;
+        self.kubectl(&[&["delete", "pods", "-n", namespace, "--wait=false"], selection, flags].concat())?;
+
+        self.eventually("the pods to be deleted", Duration::from_secs(120), || {
+            let existing = ids(&[])?;
+            match deleted.split_whitespace().find(|id| existing.contains(id)) {
+                Some(id) => Err(format!("the pod {id} exists")),
+                None => Ok(()),
+            }
+        })
+    }
+
     /// Waits until the API server serves a CRD. `kubectl wait` fails at once on one that has no conditions yet.
     pub(crate) fn wait_for_definition(&self, name: &str) -> Outcome {
         self.eventually(&format!("the CRD {name} to be established"), Duration::from_secs(30), || {

@@ -104,7 +104,7 @@ fn scenario(east: &Harness, west: &Harness) -> Outcome {
     }
     east.kubectl(&["delete", "pods", "-n", SYSTEM, "-l", OPERATOR_SELECTOR, "--wait=false"])?;
     // This waits, because the peer would otherwise reconnect to a server that is about to stop.
-    east.run(seconds(120), &["kubectl", "delete", "pods", "-n", SYSTEM, "-l", SERVER_SELECTOR])?;
+    east.delete_stateful_pods(SYSTEM, &["-l", SERVER_SELECTOR], &[])?;
     link.set_cut(false)?;
     has_condition(west, DIALER, "Active", "True")?;
     has_condition(west, DIALER, "Synced", "SecretError")?;

@@ -332,5 +332,5 @@ fn replace_servers(harness: &Harness) -> Outcome {
         // The fence may have just ended it.
         let _either = harness.containerd(CONTROL_PLANE_NODE, &["tasks", "kill", "--all", "--signal=SIGSTOP", id]);
     }
-    shell(harness, &format!("kubectl delete pods -n consul {SERVERS} --grace-period=1")).map(drop)
+    harness.delete_stateful_pods("consul", &[SERVERS], &["--grace-period=1"])
 }

@@ -136,7 +136,7 @@ pub(crate) fn hibernate(fixture: &Fixture) -> Outcome {
 pub(crate) fn heal(fixture: &Fixture) -> Outcome {
     let datacenter = Datacenter(&fixture.harness);
     without_loss(datacenter, "all-pods", |writes| {
-        datacenter.kubectl(&["delete", "pods", "-l", SERVER_SELECTOR, "--grace-period=1"])?;
+        fixture.harness.delete_stateful_pods(super::NAME, &["-l", SERVER_SELECTOR], &["--grace-period=1"])?;
         writes.wait_for_more()?;
         datacenter.settle().map(drop)
     })?;
@@ -176,7 +176,7 @@ pub(crate) fn recover(fixture: &Fixture) -> Outcome {
         // Only the leader is sure to have every acknowledged write.
         datacenter.transfer_leadership("ops-server-1")?;
         datacenter.kubectl(&["delete", "pvc", "data-ops-server-0", "data-ops-server-2", "--wait=false"])?;
-        datacenter.kubectl(&["delete", "pods", "ops-server-0", "ops-server-2", "--grace-period=1"])?;
+        fixture.harness.delete_stateful_pods(super::NAME, &["ops-server-0", "ops-server-2"], &["--grace-period=1"])?;
         let first = challenge(&Value::Null)?;
         datacenter.edit(json!({"recovery": {"fromMember": "ops-server-0", "confirm": first}}))?;
         challenge(&first)?;

@@ -88,7 +88,7 @@ pub(crate) fn servers_get_no_sidecar(fixture: &Fixture) -> Outcome {
     datacenter.edit(json!({"inject": {"namespaces": [WORKLOADS, NAME]}}))?;
     harness.kubectl(&["label", "namespace", NAME, "lictor.dev/inject=enabled"])?;
     datacenter.settle()?;
-    harness.run(seconds(120), &["kubectl", "delete", "pods", "-n", NAME, "-l", SERVER_SELECTOR])?;
+    harness.delete_stateful_pods(NAME, &["-l", SERVER_SELECTOR], &[])?;
     harness.eventually("three new servers to run", seconds(120), || {
         expect("the count of servers", &json!(datacenter.servers()?.len()), json!(3))
     })?;
@@ -168,7 +168,7 @@ fn delete_servers_and_volumes(datacenter: Datacenter<'_>) -> Outcome {
     }
 
     datacenter.kubectl(&["delete", "pvc", "--all", "--wait=false"])?;
-    harness.run(seconds(120), &["kubectl", "delete", "pods", "-n", NAME, "-l", SERVER_SELECTOR])?;
+    harness.delete_stateful_pods(NAME, &["-l", SERVER_SELECTOR], &[])?;
 
     for node in harness.node_names() {
         harness.kubectl(&["uncordon", &node])?;
