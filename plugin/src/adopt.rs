@@ -18,6 +18,7 @@ mod catalog_sync;
 mod configuration;
 mod contents;
 mod controllers;
+mod deregistrations;
 mod fence;
 mod gitops;
 mod import;
@@ -61,9 +62,10 @@ use agent::{Agent, each};
 use configuration::Configuration;
 use contents::Contents;
 use import::Strictness;
+use locks::Session;
 use record::{Record, Stage};
 use release::Release;
-use sessions::Sessions;
+use sessions::Suspects;
 pub(crate) use switch::is_reverted;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -215,8 +217,9 @@ impl Adoption<'_> {
 
         let lictor = self.lictor().await?;
         record.claim(self).await?;
+        self.until("Lictor's servers", async || deregistrations::forget(self).await).await?;
         let agents = fence::prepare(self, &agents).await?;
-        let sessions = self.fence(record, &agents).await?;
+        self.fence(record, &agents).await?;
         let fenced = *record.fenced_at.insert(Instant::now());
 
         // After another run has switched, an import would delete its clients' writes.
@@ -227,12 +230,7 @@ impl Adoption<'_> {
             import::copy(self, leader, &lictor, Strictness::Fenced),
             each(&agents, registrations::read),
         )?;
-        let lock_wait = locks::wait(&held, self.flags.lock_wait)?.max(sessions.wait_for_ended(self).await?);
-        if lock_wait > record.lock_wait {
-            // An undo after a kill must wait as long.
-            record.lock_wait = lock_wait;
-            record.claim(self).await?;
-        }
+        self.settle_lock_wait(record, &held, leader).await?;
 
         // They are saved only with the switch, after which a failure would no longer lift the fence.
         record::require_room(&registrations)?;
@@ -247,8 +245,8 @@ impl Adoption<'_> {
         fence::verify(&agents).await
     }
 
-    /// Raises the fence. Returns the sessions that Consul had until then.
-    async fn fence<'a>(&self, record: &mut Record, agents: &'a [Agent]) -> Result<Sessions<'a>> {
+    /// Raises the fence, and records the sessions that Consul has until then.
+    async fn fence(&self, record: &mut Record, agents: &[Agent]) -> Result<()> {
         let leader = Agent::leader(agents).await?;
 
         // Going back must wait for these locks, also after a kill and without another snapshot.
@@ -256,16 +254,41 @@ impl Adoption<'_> {
             let contents = self.until_saved("Consul's locks", async || Contents::read_consul(&leader.client).await);
             record.lock_wait = record.lock_wait.max(locks::wait(&contents.await?.holders, self.flags.lock_wait)?);
         }
-        let mut sessions = Sessions::read(self, leader).await?;
+        let suspect = |record: &mut Record, sessions: &[Session]| Suspects::add(record, sessions, self.without_ttl());
+        suspect(record, &self.consul_sessions(leader).await?);
 
         record.is_before_fence = false;
         record.claim(self).await?;
+
         self.progress("fencing Consul; writes fail from now on");
-        tokio::select! {
-            raised = fence::raise(self, agents) => raised?,
-            never = sessions.watch() => match never {},
+        let servers = agents.iter().filter(|agent| agent.is_server()).map(|server| &server.client);
+        sessions::watch_during(self, record, servers, fence::raise(self, agents), suspect).await
+    }
+
+    /// Records the final wait. `holders` are those of the snapshot behind the fence.
+    async fn settle_lock_wait(&self, record: &mut Record, holders: &[Session], leader: &Agent) -> Result<()> {
+        record.lock_wait = record.lock_wait.max(locks::wait(holders, self.flags.lock_wait)?);
+
+        let current = self.consul_sessions(leader).await?;
+        if let Some((wait, id)) = record.suspects.longest_confirmed(holders, &current)
+            && wait > record.lock_wait
+        {
+            self.progress(&format!("the session {id} may have held a lock"));
+            record.lock_wait = wait;
         }
-        Ok(sessions)
+
+        record.suspects = Suspects::default();
+        record.claim(self).await
+    }
+
+    /// What stands in for the TTL of a session that was not seen with a lock. Few take one, so none requires the flag.
+    /// It then gets only its lock delay, as when Consul ends it.
+    fn without_ttl(&self) -> Duration {
+        self.flags.lock_wait.unwrap_or_default()
+    }
+
+    async fn consul_sessions(&self, server: &Agent) -> Result<Vec<Session>> {
+        self.until("Consul's sessions", async || sessions::read(&server.client).await).await
     }
 
     /// Returns the registrations that Lictor has rejected.

@@ -156,6 +156,31 @@ async fn any_server_takes_the_calls_about_an_instance_with_the_callers_rights() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn early_deregistration_counts_only_with_the_right_to_it() {
+    const LIST: &str = "GET /v1/internal/deregistered?service-id=web-1&service=web";
+    let acl =
+        r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" } }"#;
+    let cluster = TestCluster::start_with(1, &[acl.into()]).await;
+    let send = async |token: &str, request: &str| {
+        http::send(&format!("{}:8500", cluster.servers[0].address), token, request, "").await.expect("a response")
+    };
+    eventually("the token exists", START_LIMIT, async || match send("root", LIST).await {
+        response if response.status == 200 => Ok(()),
+        response => Err(response.body),
+    })
+    .await;
+
+    for (token, is_listed) in [("", "false"), ("unknown", "false"), ("root", "true")] {
+        send(token, "PUT /v1/agent/service/deregister/web-1").await;
+        assert_eq!(send("root", LIST).await.body.trim(), is_listed, "{token}");
+    }
+
+    for request in [LIST, "DELETE /v1/internal/deregistered"] {
+        assert_eq!(send("", request).await.status, 403, "{request}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returning_agent_updates_its_checks_before_its_node_passes() {
     let mut cluster = TestCluster::start(1).await;
     let server = &cluster.servers[0];

@@ -1,6 +1,7 @@
 //! `kubectl lictor adopt` moves Debian's real Consul, with three servers and node agents, while clients use it.
 
 mod clients;
+pub(crate) mod deregistration;
 pub(crate) mod harm;
 pub(crate) mod locks;
 pub(crate) mod setup;

@@ -18,6 +18,7 @@ pub(crate) mod config_entries;
 pub(crate) mod connect;
 pub(crate) mod coordinate;
 pub(crate) mod debug_config;
+pub(crate) mod deregistered;
 pub(crate) mod discovery_chain;
 pub(crate) mod event;
 pub(crate) mod features;

@@ -56,6 +56,7 @@ struct HttpState {
     leaves: LeafCerts,
     bodies: shared_bodies::SharedBodies,
     merged_proxies: central_config::MergedProxies,
+    deregistrations: endpoints::deregistered::Deregistrations,
     acl: Arc<AclResolver>,
     /// Limits blocking queries that the agent serves without a server.
     blocking: BlockingLimit,
@@ -72,6 +73,7 @@ impl HttpState {
             cache: Arc::default(),
             leaves: LeafCerts::default(),
             merged_proxies: central_config::MergedProxies::default(),
+            deregistrations: endpoints::deregistered::Deregistrations::default(),
             blocking,
         }
     }

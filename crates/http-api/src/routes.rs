@@ -19,10 +19,10 @@ use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
 use crate::HttpState;
 use crate::endpoints::{
     acl, acl_tokens, agent, agent_checks, agent_health, agent_membership, agent_services, agent_tokens, authorize,
-    ca_configuration, ca_issuer, catalog, changes, config_entries, connect, coordinate, discovery_chain, event,
-    features, gateways, health, intentions_by_id, internal_ui, keyring, kv, leaf, metrics, monitor, oidc, operator,
-    operator_raft, peering, pod_report, prepared_query, proxy_plan, service_claims, session, snapshot, status, traffic,
-    txn, ui, usage,
+    ca_configuration, ca_issuer, catalog, changes, config_entries, connect, coordinate, deregistered, discovery_chain,
+    event, features, gateways, health, intentions_by_id, internal_ui, keyring, kv, leaf, metrics, monitor, oidc,
+    operator, operator_raft, peering, pod_report, prepared_query, proxy_plan, service_claims, session, snapshot,
+    status, traffic, txn, ui, usage,
 };
 use crate::error::text;
 use crate::extract::AcceptsPeer;
@@ -232,6 +232,7 @@ fn kv_and_catalog() -> Table {
         ("/v1/health/connect/{*name}", endpoint().catalog(health::connect)),
         ("/v1/health/ingress/{*name}", endpoint().catalog(health::ingress)),
         ("/v1/catalog/gateway-services/{*name}", endpoint().get(gateways::services)),
+        ("/v1/internal/deregistered", endpoint().get(deregistered::get).delete(deregistered::clear)),
         ("/v1/internal/features", endpoint().get(features::list)),
         ("/v1/internal/kv-digest", endpoint().get(kv::digest)),
         ("/v1/internal/pod-report", endpoint().put(pod_report::put)),

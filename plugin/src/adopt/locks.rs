@@ -1,5 +1,6 @@
 //! How long the holder of a lock may believe in it after its side has stopped accepting clients. Pure.
 
+use std::fmt;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -21,28 +22,36 @@ pub(super) struct Session {
     lock_delay: u64,
 }
 
+impl Session {
+    pub(super) fn ttl(&self) -> Option<Duration> {
+        lictor_types::duration::parse(&self.ttl).ok().filter(|ttl| !ttl.is_zero())
+    }
+}
+
+impl fmt::Display for Session {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {:?}", self.id, self.name)
+    }
+}
+
 /// A holder gives up a TTL after its last renewal, and has its lock delay to finish. Without a TTL, only the user knows
 /// how soon it notices the loss: that is `without_ttl`.
+pub(super) fn wait_for(holder: &Session, without_ttl: Duration) -> Duration {
+    holder.ttl().unwrap_or(without_ttl) + Duration::from_nanos(holder.lock_delay)
+}
+
+/// The longest wait for any of `holders`.
 pub(super) fn wait(holders: &[Session], without_ttl: Option<Duration>) -> Result<Duration> {
-    let mut longest = Duration::ZERO;
-    let mut unbounded = Vec::new();
-
-    for holder in holders {
-        let ttl = lictor_types::duration::parse(&holder.ttl).ok().filter(|ttl| !ttl.is_zero());
-        match ttl.or(without_ttl) {
-            Some(ttl) => longest = longest.max(ttl + Duration::from_nanos(holder.lock_delay)),
-            None => unbounded.push(format!("{} {:?}", holder.id, holder.name)),
-        }
-    }
-
+    let unbounded = Vec::from_iter(holders.iter().filter(|holder| holder.ttl().or(without_ttl).is_none()));
     if !unbounded.is_empty() {
         return Err(Error::new(format!(
             "sessions without a TTL hold locks ({}): stop their holders, or set --lock-wait to the time in which they \
              notice a lost lock",
-            some_of(unbounded)
+            some_of(unbounded.iter().map(ToString::to_string))
         )));
     }
-    Ok(longest)
+
+    Ok(holders.iter().map(|holder| wait_for(holder, without_ttl.unwrap_or_default())).max().unwrap_or_default())
 }
 
 #[cfg(test)]

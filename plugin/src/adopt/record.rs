@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::catalog_sync::CatalogSync;
 use super::registrations::Registrations;
 use super::release::{Release, config_directory, leads_only_to_node_agents};
+use super::sessions::Suspects;
 use super::{Adoption, controllers};
 use crate::cluster::Cluster;
 use crate::datacenter::Datacenter;
@@ -61,6 +62,11 @@ pub(super) struct Record {
     /// Whether no agent has been restarted for the fence yet.
     #[serde(default)]
     pub is_before_fence: bool,
+    #[serde(default)]
+    pub suspects: Suspects,
+    /// Whether an undo has yet to see Lictor stop, so that it may lack a session.
+    #[serde(default)]
+    pub is_stopping_lictor: bool,
     /// The Deployments that are stopped, by name.
     #[serde(default)]
     pub controllers: BTreeMap<String, controllers::Original>,
@@ -133,6 +139,7 @@ impl Record {
         self.config_maps = pods.iter().filter_map(config_directory).map(|directory| directory.config_map).collect();
         self.registrations.clear();
         self.lock_wait = lock_wait;
+        self.suspects = Suspects::default();
         self.save(adoption, Stage::Copying).await
     }
 

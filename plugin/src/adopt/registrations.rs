@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::agent::{Agent, each};
-use super::{Adoption, nodes, switch};
+use super::deregistrations::Deregistrations;
+use super::{Adoption, nodes, restart, switch};
 use crate::servers::{self, Servers};
 use crate::{Error, Result};
 
@@ -73,9 +74,13 @@ impl Request {
         self.path.ends_with("/service/register")
     }
 
+    /// The agent keeps the token for the catalog, so it must not get a stronger one.
+    fn token_query(&self) -> Vec<(&str, &str)> {
+        Vec::from_iter(Some(("token", self.token.as_str())).filter(|_| !self.token.is_empty()))
+    }
+
     async fn send(&self, client: &Client) -> Result<(), ClientError> {
-        // The agent keeps the token for the catalog, so it must not get a stronger one.
-        let mut query = Vec::from_iter(Some(("token", self.token.as_str())).filter(|_| !self.token.is_empty()));
+        let mut query = self.token_query();
 
         // A program that has registered since the switch has the newer definition.
         let list = if self.is_service() { "/v1/agent/services" } else { "/v1/agent/checks" };
@@ -115,12 +120,32 @@ impl Registrations {
         Ok(obstacles)
     }
 
+    /// Empty for a check of the node, and `None` if the service is from a configuration file.
+    fn service_name(&self, request: &Request) -> Option<&str> {
+        let id = request.field(if request.is_service() { "ID" } else { "ServiceID" });
+        if id.is_empty() {
+            return Some("");
+        }
+
+        let service = self.requests.iter().find(|other| other.is_service() && other.field("ID") == id)?;
+        Some(service.field("Name"))
+    }
+
+    /// Whether a client has deregistered what `request` registers.
+    async fn is_deregistered(&self, request: &Request, deregistrations: &Deregistrations<'_>) -> Result<bool> {
+        // Without the name, the agent could not check that client's right.
+        let Some(service) = self.service_name(request) else { return Ok(false) };
+
+        let kind = if request.is_service() { "service-id" } else { "check-id" };
+        let mut query = request.token_query();
+        query.extend([(kind, request.field("ID")), ("service", service)]);
+        deregistrations.contain(request.field("ID"), &query).await
+    }
+
     async fn is_allowed(&self, request: &Request, agent: &Agent) -> Result<bool> {
-        let service_id = request.field(if request.is_service() { "ID" } else { "ServiceID" });
-        let service = self.requests.iter().find(|other| other.is_service() && other.field("ID") == service_id);
-        let rights = match service {
-            Some(service) => json!([{"Resource": "service", "Segment": service.field("Name"), "Access": "write"}]),
-            None if service_id.is_empty() => json!([{"Resource": "node", "Segment": self.node, "Access": "write"}]),
+        let rights = match self.service_name(request) {
+            Some("") => json!([{"Resource": "node", "Segment": self.node, "Access": "write"}]),
+            Some(service) => json!([{"Resource": "service", "Segment": service, "Access": "write"}]),
             // The service is from a configuration file, so only the token's existence is checked.
             None => json!([]),
         };
@@ -143,7 +168,7 @@ impl Registrations {
     }
 
     /// Returns the requests that `agent` has rejected, each with the cause. They hold up no other.
-    async fn send(&self, client: &Client, agent: &str) -> Result<Vec<String>> {
+    async fn send(&self, client: &Client, agent: &str, deregistrations: &Deregistrations<'_>) -> Result<Vec<String>> {
         // The pod's readiness probe would show this up to 10 s later.
         let leader = client.get_json::<String>("/v1/status/leader", &[]).await;
         if leader.map_err(Error::during(format!("reach {agent}")))?.0.is_empty() {
@@ -151,10 +176,16 @@ impl Registrations {
         }
 
         let mut rejections = Vec::new();
-        let mut rejected_services = BTreeSet::new();
+        let mut absent_services = BTreeSet::new();
         for request in &self.requests {
             let id = request.field("ID");
-            if rejected_services.contains(request.field("ServiceID")) {
+            if absent_services.contains(request.field("ServiceID")) {
+                continue;
+            }
+            if self.is_deregistered(request, deregistrations).await? {
+                if request.is_service() {
+                    absent_services.insert(id);
+                }
                 continue;
             }
 
@@ -162,7 +193,7 @@ impl Registrations {
                 Err(ClientError::Status { status: 400 | 403 | 404 | 413, body }) => {
                     rejections.push(format!("{id} at pod {agent}: {}", body.trim()));
                     if request.is_service() {
-                        rejected_services.insert(id);
+                        absent_services.insert(id);
                     }
                 }
                 sent => sent.map_err(Error::during(format!("register {id} with {agent}")))?,
@@ -239,7 +270,19 @@ pub(super) async fn move_to_lictor(adoption: &Adoption<'_>, all: &[Registrations
                 None => format!("{}-{}", datacenter.names.server(), number % datacenter.spec.servers.replicas as usize),
             };
             let agent = Servers::connect_to(cluster, servers::remote(datacenter, Some(pod.clone())), None).await?;
-            registrations.send(&agent.client, &pod).await
+            if registrations.host.is_some() {
+                let deregistrations = Deregistrations { agents: vec![&agent.client], ambiguous: BTreeSet::new() };
+                return registrations.send(&agent.client, &pod, &deregistrations).await;
+            }
+
+            // A Service leads a client to any of the servers.
+            let servers = restart::ready_servers(adoption, None).await?;
+            let other_servers = all.iter().filter(|other| other.host.is_none() && other.node != registrations.node);
+            let deregistrations = Deregistrations {
+                agents: servers.iter().map(|server| &server.client).collect(),
+                ambiguous: other_servers.flat_map(Registrations::ids).collect(),
+            };
+            registrations.send(&agent.client, &pod, &deregistrations).await
         };
         let rejections = adoption.until(&format!("the successor of {}", registrations.node), attempt).await?;
 
@@ -263,7 +306,7 @@ pub(super) async fn move_to_consul(adoption: &Adoption<'_>, all: &[Registrations
             pods.retain(|pod| !super::release::is_server(pod));
 
             let agent = Agent::connect(adoption, pod_on(pods, host)?, None).await?;
-            registrations.send(&agent.client, &agent.name()).await
+            registrations.send(&agent.client, &agent.name(), &Deregistrations::default()).await
         };
         adoption.until(&format!("Consul's agent on node {host}"), attempt).await
     };
@@ -308,7 +351,15 @@ mod tests {
         let agent =
             Servers::fake(served.into_iter().map(|(path, body)| (format!("/v1/{path}"), body.into())).collect());
 
-        let rejections = registrations.send(&agent.client, "p").await.unwrap();
-        assert_eq!(rejections, ["web-1 at pod p: ", "_node_maintenance at pod p: "]);
+        let rejections = async |agents: &[&Client], ambiguous: &[&str]| {
+            let deregistrations =
+                Deregistrations { agents: agents.into(), ambiguous: ambiguous.iter().copied().collect() };
+            registrations.send(&agent.client, "p", &deregistrations).await.unwrap()
+        };
+        assert_eq!(rejections(&[&agent.client], &[]).await, ["web-1 at pod p: ", "_node_maintenance at pod p: "]);
+
+        // What is deregistered at any server is not sent, unless its ID is ambiguous.
+        let other = Servers::fake([("/v1/internal/deregistered".to_owned(), "true".into())].into());
+        assert_eq!(rejections(&[&agent.client, &other.client], &["web-1"]).await, ["web-1 at pod p: "]);
     }
 }

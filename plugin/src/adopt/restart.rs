@@ -1,4 +1,5 @@
-//! Restarts Lictor's servers with their new configuration. They have no client yet, so all restart at once.
+//! Finds Lictor's servers, and restarts them with their new configuration. They have no client yet, so all restart at
+//! once.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
@@ -6,10 +7,12 @@ use kube::api::{DeleteParams, ListParams};
 use kube::{Api, ResourceExt};
 use lictor_crds::v1alpha1::TlsPhase;
 
+use super::agent::each;
 use super::tls::ServerTls;
 use super::{Adoption, switch};
-use crate::cluster::list;
+use crate::cluster::{Cluster, list};
 use crate::datacenter::Datacenter;
+use crate::servers::{Servers, remote};
 use crate::{Error, Result, pods};
 
 const REVISION_LABEL: &str = "controller-revision-hash";
@@ -74,6 +77,28 @@ async fn current_revision(adoption: &Adoption<'_>) -> Result<String> {
 
 pub(super) async fn server_pods(adoption: &Adoption<'_>) -> Result<Vec<Pod>> {
     list(&switch::pods(adoption), servers(adoption), "the servers' pods").await
+}
+
+/// Connects to each server that is ready.
+pub(super) async fn ready_servers(adoption: &Adoption<'_>, token: Option<String>) -> Result<Vec<Servers>> {
+    let mut ready = server_pods(adoption).await?;
+    ready.retain(pods::is_ready);
+
+    connect_each(adoption, ready, token).await?.into_iter().collect()
+}
+
+pub(super) async fn connect_each(
+    adoption: &Adoption<'_>,
+    servers: Vec<Pod>,
+    token: Option<String>,
+) -> Result<Vec<Result<Servers>>> {
+    // A tunnel would report each attempt to reach a server that has stopped.
+    let quiet = Cluster { note: |_| {}, ..adoption.cluster.clone() };
+    let connect = async |pod: Pod| {
+        Ok(Servers::connect_to(&quiet, remote(&adoption.datacenter, Some(pod.name_any())), token.clone()).await)
+    };
+
+    each(servers, connect).await
 }
 
 fn servers(adoption: &Adoption<'_>) -> ListParams {

@@ -1,29 +1,38 @@
 //! `adopt --undo`: lets Consul serve again, with the state that it had at the fence.
 
+use std::time::Duration;
+
 use kube::ResourceExt;
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::agent::Agent;
 use super::contents::{Contents, Kind};
+use super::locks::Session;
 use super::record::{Record, Stage};
 use super::records::{Access, Stored};
-use super::{Adoption, controllers, fence, import, locks, registrations, release, restart, switch, with_rejections};
+use super::{
+    Adoption, controllers, fence, import, locks, registrations, release, restart, sessions, switch, with_rejections,
+};
 use crate::output::counted;
-use crate::servers::Servers;
+use crate::servers::{self, Servers};
 use crate::{Error, Report, Result};
 
 /// The lost writes that are named.
 const NAMED_MAX: usize = 50;
+const WITHOUT_LICTOR: &str = "to go back nevertheless, set --lock-wait to the longest TTL and lock delay";
 const ANONYMOUS_ACCESSOR: &str = "00000000-0000-0000-0000-000000000002";
 
 pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<Report> {
-    let consequence = match record.stage {
+    let mut consequence = match record.stage {
         Stage::Idle => return Ok(Report::text("Consul serves; there is nothing to undo.")),
         Stage::Copying => "No client has reached Lictor, so no write is lost.".to_owned(),
         Stage::Undoing => "An earlier undo was interrupted, and has listed the lost writes.".to_owned(),
         Stage::Switching | Stage::Done => predict(adoption, record).await?,
     };
+    if record.stage != Stage::Copying {
+        consequence += &cover_sessions(adoption, record).await?;
+    }
     if !adoption.flags.yes {
         return Ok(Report::text(format!("{consequence}\nNothing was changed. Add --yes to go back to Consul.")));
     }
@@ -31,17 +40,17 @@ pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<
 
     if record.stage == Stage::Copying {
         wait_behind_fence(adoption, record).await?;
-        return tokio::select! {
-            reopened = reopen_consul(adoption, record) => reopened.map(|_| Report::text("Consul serves again.")),
-            // The wait's handler has replaced the default, which ends the process.
-            Ok(()) = tokio::signal::ctrl_c() => Err(Error::new("interrupted").with_fix("run this command again")),
-        };
+        reopen_unless_interrupted(adoption, record).await?;
+        return Ok(Report::text("Consul serves again."));
     }
 
+    record.is_stopping_lictor |= record.stage != Stage::Undoing;
     record.save(adoption, Stage::Undoing).await?;
-    stop_lictor(adoption).await?;
-    adoption.wait_for_locks(Instant::now(), record.lock_wait).await;
-    let rejections = reopen_consul(adoption, record).await?;
+    watch_lictor_stop(adoption, record).await?;
+    if !record.lock_wait.is_zero() {
+        unless_skipped(adoption, adoption.wait_for_locks(Instant::now(), record.lock_wait)).await;
+    }
+    let rejections = reopen_unless_interrupted(adoption, record).await?;
 
     let summary = format!(
         "Consul serves again. Datacenter {} hibernates, and its volumes still have the lost writes. To wake it:\n  {}",
@@ -56,21 +65,58 @@ pub(super) async fn run(adoption: &Adoption<'_>, record: &mut Record) -> Result<
 /// Each restart can [end sessions](super::sessions), so their locks must expire before another client can take one.
 pub(super) async fn wait_behind_fence(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
     let since = record.fenced_at.unwrap_or_else(Instant::now);
-    // A run that fails has applied the flag to the locks that it found. One that was killed may have lacked the flag.
+    // A run that fails has applied the flag to its sessions. One that was killed may have lacked the flag.
     let requested = adoption.flags.lock_wait.filter(|_| adoption.flags.undo);
     let wait = record.lock_wait.max(requested.unwrap_or_default());
-    if record.is_before_fence || since.elapsed() >= wait {
+    if record.is_before_fence || since.elapsed() >= wait.max(record.suspects.longest()) {
         return Ok(());
     }
 
     // Another run must not switch meanwhile.
     record.claim(adoption).await?;
+    let waiting = async {
+        let wait = extend_for_suspects(adoption, record, since, wait).await;
+        adoption.wait_for_locks(since, wait).await;
+    };
+    unless_skipped(adoption, waiting).await;
+    Ok(())
+}
+
+/// Extends `wait` for the suspects that may hold a lock: all of them, if Consul cannot be read.
+async fn extend_for_suspects(adoption: &Adoption<'_>, record: &Record, since: Instant, wait: Duration) -> Duration {
+    let longest = record.suspects.longest();
+    if longest <= wait {
+        return wait;
+    }
+
+    adoption.progress("reading which sessions hold a lock");
+    let read = async || {
+        let server = led_server(adoption).await?;
+        let holders = Contents::read_consul(&server.client).await?.holders;
+        let confirmed = record.suspects.longest_confirmed(&holders, &sessions::read(&server.client).await?);
+        Ok(confirmed.map_or(wait, |(confirmed, _)| confirmed.max(wait)))
+    };
+
+    match timeout_at(since + longest, adoption.until_saved("Consul's locks", read)).await {
+        Ok(Ok(wait)) => wait,
+        _ => longest,
+    }
+}
+
+async fn unless_skipped(adoption: &Adoption<'_>, waiting: impl Future<Output = ()>) {
     adoption.progress("Ctrl-C lifts the fence at once, but two clients may then hold one lock");
     tokio::select! {
-        () = adoption.wait_for_locks(since, wait) => {}
+        () = waiting => {}
         Ok(()) = tokio::signal::ctrl_c() => {}
     }
-    Ok(())
+}
+
+/// The wait's handler of Ctrl-C has replaced the default, which ends the process.
+async fn reopen_unless_interrupted(adoption: &Adoption<'_>, record: &mut Record) -> Result<Vec<String>> {
+    tokio::select! {
+        reopened = reopen_consul(adoption, record) => reopened,
+        Ok(()) = tokio::signal::ctrl_c() => Err(Error::new("interrupted").with_fix("run this command again")),
+    }
 }
 
 /// Lifts the fence. Lictor must have no clients. Returns the registrations that Consul has rejected.
@@ -98,6 +144,77 @@ pub(super) async fn reopen_consul(adoption: &Adoption<'_>, record: &mut Record) 
     controllers::resume(adoption, &record.controllers).await?;
     record.save(adoption, Stage::Idle).await?;
     Ok(rejections)
+}
+
+/// Makes the record's wait cover each session of Lictor. Returns lines about those that matter for it.
+async fn cover_sessions(adoption: &Adoption<'_>, record: &mut Record) -> Result<String> {
+    let Adoption { cluster, datacenter, flags, .. } = adoption;
+    let is_resumed = record.stage == Stage::Undoing;
+    let read = async {
+        let servers = Servers::connect(cluster, datacenter).await?;
+        let client = &servers.client;
+        // A first run has read them for its prediction.
+        let holders = if is_resumed { Contents::read_lictor(client).await?.holders } else { Vec::new() };
+        Ok::<_, Error>((holders, sessions::read(client).await?))
+    };
+
+    let (holders, sessions) = match read.await {
+        Ok(read) => read,
+        // An earlier undo has watched them to the end.
+        Err(_) if is_resumed && !record.is_stopping_lictor => return Ok(String::new()),
+        Err(error) => return cover_unknown_sessions(adoption, record, error).map(|()| String::new()),
+    };
+    record.lock_wait = record.lock_wait.max(locks::wait(&holders, flags.lock_wait)?);
+
+    let mut lines = String::new();
+    if let Some(session) = cover(adoption, record, &sessions) {
+        let wait = record.lock_wait.as_secs();
+        lines += &format!("\nNeither side serves for {wait} s, because the session {session} can take a lock.");
+    }
+    if let Some(session) = sessions.iter().find(|session| session.ttl().or(flags.lock_wait).is_none()) {
+        lines += &format!("\nThe session {session} has no TTL: set --lock-wait if it may take a lock meanwhile.");
+    }
+    Ok(lines)
+}
+
+/// Makes the record's wait cover `sessions`. Returns the one that has lengthened it.
+fn cover<'a>(adoption: &Adoption<'_>, record: &mut Record, sessions: &'a [Session]) -> Option<&'a Session> {
+    let wait_for = |session: &Session| locks::wait_for(session, adoption.without_ttl());
+    let longest = sessions.iter().max_by_key(|session| wait_for(session))?;
+    if wait_for(longest) <= record.lock_wait {
+        return None;
+    }
+
+    record.lock_wait = wait_for(longest);
+    Some(longest)
+}
+
+/// Only the user can bound the locks of a datacenter whose sessions cannot be read because of `error`.
+fn cover_unknown_sessions(adoption: &Adoption<'_>, record: &mut Record, error: Error) -> Result<()> {
+    let wait = adoption.flags.lock_wait.ok_or_else(|| error.with_fix(WITHOUT_LICTOR))?;
+    record.lock_wait = record.lock_wait.max(wait);
+    Ok(())
+}
+
+/// Stops Lictor, and makes the record's wait cover the sessions that are created until then.
+async fn watch_lictor_stop(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
+    // A datacenter that does not work must be stopped too.
+    let token = servers::token(adoption.cluster, &adoption.datacenter).await.ok();
+    let servers = restart::connect_each(adoption, restart::server_pods(adoption).await?, token).await?;
+    let clients = servers.iter().flatten().map(|server| &server.client);
+
+    let mut has_watched = false;
+    let update = |record: &mut Record, sessions: &[Session]| {
+        has_watched = true;
+        cover(adoption, record, sessions).is_some()
+    };
+    sessions::watch_during(adoption, record, clients, stop_lictor(adoption), update).await?;
+
+    if record.is_stopping_lictor && !has_watched {
+        cover_unknown_sessions(adoption, record, Error::new("Lictor has stopped without listing its sessions"))?;
+    }
+    record.is_stopping_lictor = false;
+    record.claim(adoption).await
 }
 
 /// A changed Service closes no connection, so only stopping the servers ends their clients' writes and renewals.
@@ -140,9 +257,7 @@ async fn predict(adoption: &Adoption<'_>, record: &mut Record) -> Result<String>
             record.lock_wait = wait;
             return Ok(unlisted(&error));
         }
-        (Err(error), None) => {
-            return Err(error.with_fix("to go back nevertheless, set --lock-wait to the longest TTL and lock delay"));
-        }
+        (Err(error), None) => return Err(error.with_fix(WITHOUT_LICTOR)),
     };
     // A client may be about to take again a lock that it had in Consul.
     record.lock_wait = record.lock_wait.max(locks::wait(&lictor.holders, adoption.flags.lock_wait)?);

@@ -12,13 +12,14 @@ use lictor_types::{ApiError, CheckId, CheckStatus, HealthCheck, Requirement, Res
 use serde::Deserialize;
 
 use super::agent_services::{find as find_service, forward, require_for_mesh_gateway};
+use super::deregistered::{self, Kind};
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, HttpError};
 use crate::extract::{Caller, PathSuffix};
 use crate::filter_params;
 
 /// The ACL resource that guards a check, for both reads and writes.
-fn resource(caller: &Caller, service_name: &str) -> (Resource, String) {
+pub(super) fn resource(caller: &Caller, service_name: &str) -> (Resource, String) {
     if service_name.is_empty() {
         (Resource::Node, caller.state.agent.identity.node_name.as_str().to_owned())
     } else {
@@ -130,6 +131,7 @@ async fn changeable(caller: &Caller, id: &str) -> Result<CheckId, HttpError> {
 
 /// `PUT /v1/agent/check/deregister/ID`.
 pub(crate) async fn deregister(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerResult {
+    deregistered::record(&caller, Kind::Check, &id);
     if find(&caller, &id).is_none() && forward(&caller, &id, RegistrationChange::DeregisterCheck).await? {
         return Ok(Response::default());
     }

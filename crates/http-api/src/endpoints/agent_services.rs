@@ -7,6 +7,7 @@ use axum::response::Response;
 use data_encoding::HEXLOWER;
 use http::{HeaderName, HeaderValue, StatusCode};
 use lictor_agent_core::local::unknown_service;
+use lictor_config::reserved::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 use lictor_config::{ServiceDefinition, decode};
 use lictor_filter::rows;
 use lictor_peering::mesh::EGRESS_TAG;
@@ -20,6 +21,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::agent_checks::{require_aliased, require_replaced};
+use super::deregistered::{self, Kind};
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, HttpError, text};
 use crate::extract::{Caller, PathSuffix};
@@ -194,6 +196,7 @@ pub(crate) async fn register(caller: Caller, body: JsonBody) -> HandlerResult {
 
 /// `PUT /v1/agent/service/deregister/ID`.
 pub(crate) async fn deregister(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerResult {
+    deregistered::record(&caller, Kind::Service, &id);
     if find(&caller, &id).is_none() && forward(&caller, &id, RegistrationChange::DeregisterService).await? {
         return Ok(Response::default());
     }
@@ -206,6 +209,10 @@ pub(crate) async fn deregister(caller: Caller, PathSuffix(id): PathSuffix) -> Ha
 /// `PUT /v1/agent/service/maintenance/ID?enable=BOOL&reason=TEXT`.
 pub(crate) async fn maintenance(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerResult {
     let enable = maintenance_enabled(&caller)?;
+    if !enable {
+        deregistered::record(&caller, Kind::Check, &format!("{SERVICE_MAINTENANCE}{id}"));
+    }
+
     let reason = caller.params.get("reason").unwrap_or_default();
     let change = |id| RegistrationChange::SetMaintenance(id, enable.then(|| reason.to_owned()));
     if find(&caller, &id).is_none() && forward(&caller, &id, change).await? {
@@ -220,6 +227,10 @@ pub(crate) async fn maintenance(caller: Caller, PathSuffix(id): PathSuffix) -> H
 /// `PUT /v1/agent/maintenance?enable=BOOL&reason=TEXT`: the whole node.
 pub(crate) async fn node_maintenance(caller: Caller) -> HandlerResult {
     let enable = maintenance_enabled(&caller)?;
+    if !enable {
+        deregistered::record(&caller, Kind::Check, NODE_MAINTENANCE);
+    }
+
     let agent = &caller.state.agent;
     caller.require(Requirement::write(Resource::Node, agent.identity.node_name.as_str())).await?;
     let reason = caller.params.get("reason").unwrap_or_default();
