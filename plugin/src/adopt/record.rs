@@ -10,6 +10,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::PostParams;
 use kube::{Api, ResourceExt};
+use lictor_runtime::{Rng, SystemRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -72,6 +73,9 @@ pub(super) struct Record {
     pub controllers: BTreeMap<String, controllers::Original>,
     #[serde(default)]
     pub catalog_sync: CatalogSync,
+    /// A random number of the run that has written last.
+    #[serde(default)]
+    writer: u64,
     /// When this run has completed the fence.
     #[serde(skip)]
     pub fenced_at: Option<Instant>,
@@ -96,19 +100,18 @@ fn name(datacenter: &Datacenter) -> String {
 impl Record {
     pub(super) async fn load(cluster: &Cluster, datacenter: &Datacenter, release: &Release) -> Result<Self> {
         let name = name(datacenter);
+        let writer = SystemRng.below(u64::MAX);
         let secret = Api::<Secret>::namespaced(cluster.client.clone(), &release.namespace).get_opt(&name).await;
         let Some(secret) = secret.map_err(Error::during(format!("read Secret {name}")))? else {
-            return Ok(Self { release: release.name.clone(), ..Self::default() });
+            return Ok(Self { release: release.name.clone(), writer, ..Self::default() });
         };
 
-        let content = secret.data.as_ref().and_then(|data| data.get(KEY)).map_or(&[][..], |content| &content.0);
-        // The parser's error could quote a token.
-        let record = decode(content).map_err(|_| Error::new(format!("Secret {name} is not of this command")))?;
+        let record = of_secret(&secret)?;
         if record.release != release.name {
             return Err(Error::new(format!("Secret {name} records the adoption of the release {}", record.release)));
         }
 
-        Ok(Self { resource_version: secret.resource_version(), ..record })
+        Ok(Self { resource_version: secret.resource_version(), writer, ..record })
     }
 
     /// Records the objects as they are before any change.
@@ -159,11 +162,25 @@ impl Record {
         secret.metadata.resource_version.clone_from(&self.resource_version);
 
         let secrets = Api::<Secret>::namespaced(adoption.cluster.client.clone(), &adoption.release.namespace);
-        let saved = match self.resource_version {
-            Some(_) => secrets.replace(&name, &PostParams::default(), &secret).await,
-            None => secrets.create(&PostParams::default(), &secret).await,
+        let write = async |secret: &Secret| {
+            let written = match secret.metadata.resource_version {
+                Some(_) => secrets.replace(&name, &PostParams::default(), secret).await,
+                None => secrets.create(&PostParams::default(), secret).await,
+            };
+            written.map_err(Error::during(format!("write Secret {name}")))
         };
-        match saved.map_err(Error::during(format!("write Secret {name}"))) {
+        let mut saved = write(&secret).await;
+
+        // A write of this run can land although Ctrl-C or a timeout has ended its call.
+        if saved.as_ref().is_err_and(Error::is_conflict)
+            && let Ok(stored) = secrets.get(&name).await
+            && of_secret(&stored).is_ok_and(|stored| stored.writer == self.writer)
+        {
+            secret.metadata.resource_version = stored.resource_version();
+            saved = write(&secret).await;
+        }
+
+        match saved {
             Ok(saved) => self.resource_version = saved.resource_version(),
             Err(error) if error.is_conflict() => return Err(error.with_fix("another run of adopt has taken over")),
             Err(error) => return Err(error),
@@ -183,6 +200,12 @@ pub(super) fn require_room(registrations: &[Registrations]) -> Result<()> {
         "the agents' registrations take {bytes} bytes, and {REGISTRATIONS_BYTES_MAX} fit into a Secret: deregister some, \
          and register them again after the adoption"
     )))
+}
+
+fn of_secret(secret: &Secret) -> Result<Record> {
+    let content = secret.data.as_ref().and_then(|data| data.get(KEY)).map_or(&[][..], |content| &content.0);
+    // The parser's error could quote a token.
+    decode(content).map_err(|_| Error::new(format!("Secret {} is not of this command", secret.name_any())))
 }
 
 fn encode(content: &impl Serialize) -> Result<Vec<u8>> {
@@ -206,7 +229,7 @@ fn decode(content: &[u8]) -> serde_json::Result<Record> {
 
 #[cfg(test)]
 mod tests {
-    use lictor_runtime::{Rng, SeededRng};
+    use lictor_runtime::SeededRng;
     use serde_json::{Value, from_value, json};
 
     use super::*;

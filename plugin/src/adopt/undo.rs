@@ -198,9 +198,15 @@ fn cover_unknown_sessions(adoption: &Adoption<'_>, record: &mut Record, error: E
 
 /// Stops Lictor, and makes the record's wait cover the sessions that are created until then.
 async fn watch_lictor_stop(adoption: &Adoption<'_>, record: &mut Record) -> Result<()> {
+    // Without a token, a list would be empty instead of denied.
+    let servers = match servers::token(adoption.cluster, &adoption.datacenter).await {
+        Ok(token) => restart::connect_each(adoption, restart::server_pods(adoption).await?, Some(token)).await?,
+        Err(error) if record.is_stopping_lictor && adoption.flags.lock_wait.is_none() => {
+            return Err(error.with_fix(WITHOUT_LICTOR));
+        }
+        Err(_) => Vec::new(),
+    };
     // A datacenter that does not work must be stopped too.
-    let token = servers::token(adoption.cluster, &adoption.datacenter).await.ok();
-    let servers = restart::connect_each(adoption, restart::server_pods(adoption).await?, token).await?;
     let clients = servers.iter().flatten().map(|server| &server.client);
 
     let mut has_watched = false;
