@@ -457,10 +457,10 @@ fn adopt() {
         phase("memory", 900, adopt::harm::consul_survives_within_its_memory_limit),
         phase("override", 600, adopt::harm::overridden_fence_restarts_nothing),
         phase("guide", 1200, adopt::guide_moves_vault_with_acls),
-        phase("undo", 2400, adopt::undo_follows_every_step),
-        phase("late-locks", 900, adopt::locks::late_locks_are_waited_for),
+        phase("late-locks", 1200, adopt::locks::late_locks_are_waited_for),
         phase("undo-lock", 900, adopt::locks::undo_waits_for_a_late_lock),
         phase("deregistration", 900, adopt::deregistration::deregistered_services_stay_away),
+        phase("undo", 2400, adopt::undo_follows_every_step),
         phase("continue", 900, adopt::command_continues_after_every_step),
         phase("size", 900, adopt::hundred_thousand_keys_move),
     ];

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::setup::{self, NODE_AGENT, shell};
-use super::{ADOPT, is_lictor, kill_at, reset};
+use super::{ADOPT, is_lictor, kill_at};
 use crate::harness::{Outcome, parse};
 use crate::{Fixture, seconds};
 
@@ -39,8 +39,5 @@ pub(crate) fn deregistered_services_stay_away(Fixture { harness, .. }: &Fixture)
         } else {
             Err(services.to_string())
         }
-    })?;
-
-    shell(harness, &format!("{ADOPT} --undo --yes"))?;
-    reset(harness, &addresses)
+    })
 }

@@ -37,25 +37,17 @@ pub(crate) fn late_locks_are_waited_for(Fixture { harness, .. }: &Fixture) -> Ou
     shell(harness, &destroy_behind_fence(&session))?;
     kill_at(harness, &format!("{ADOPT} --undo --yes"), "for the old locks")?;
     kill_at(harness, &format!("{ADOPT} --yes"), "for the old locks")?;
-    skip_undo_wait(harness)?;
-    reset(harness, &addresses)
+    skip_undo_wait(harness)
 }
 
 /// A session without a lock holds up neither going back nor the switch, but a late lock in Lictor holds up the undo.
 pub(crate) fn undo_waits_for_a_late_lock(Fixture { harness, .. }: &Fixture) -> Outcome {
     let addresses = setup::install(harness, false)?;
 
-    let idle = create_session(harness, &addresses)?;
-    for (flags, is_undo) in [("--undo --yes", true), ("--yes", false)] {
-        kill_before_import(harness)?;
-        let output = shell(harness, &format!("timeout 300 {ADOPT} {flags}"))?;
-        if output.contains("for the old locks") {
-            return Err(format!("it has waited for a session without a lock: {output}"));
-        }
-        if is_undo {
-            reset(harness, &addresses)?;
-        }
-    }
+    create_session(harness, &addresses)?;
+    follow_kill_without_wait(harness, "--undo --yes")?;
+    reset(harness, &addresses)?;
+    follow_kill_without_wait(harness, "--yes")?;
 
     let url = format!("http://{}/v1", addresses.ui);
     let take_lock = format!(
@@ -69,10 +61,7 @@ pub(crate) fn undo_waits_for_a_late_lock(Fixture { harness, .. }: &Fixture) -> O
     shell(harness, &format!("{undo}\n{take_lock}\nawait 'for the old locks'; kill -9 $command"))?;
 
     // Lictor has stopped, so only the record has the wait.
-    skip_undo_wait(harness)?;
-
-    reset(harness, &addresses)?;
-    addresses.call(harness, &format!("PUT /v1/session/destroy/{idle}"), "").map(drop)
+    skip_undo_wait(harness)
 }
 
 /// The session has no check, and its node no agent, so that only the test ends it.
@@ -106,6 +95,15 @@ fn paused_adoption(step: &str) -> String {
 
 fn kill_before_import(harness: &Harness) -> Outcome {
     shell(harness, &format!("{}; kill -9 $command", paused_adoption("importing the snapshot"))).map(drop)
+}
+
+fn follow_kill_without_wait(harness: &Harness, flags: &str) -> Outcome {
+    kill_before_import(harness)?;
+
+    match shell(harness, &format!("timeout 300 {ADOPT} {flags}"))? {
+        output if output.contains("for the old locks") => Err(format!("it has waited for an idle session: {output}")),
+        _ => Ok(()),
+    }
 }
 
 /// Pauses an adoption for `action` once it has printed `pause_at`, and kills it once it has printed `kill_at`.
