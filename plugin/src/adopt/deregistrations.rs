@@ -1,4 +1,4 @@
-//! Asks Lictor's agents what clients have deregistered since the switch, so that it is not registered again.
+//! Reads from Lictor's agents what clients have deregistered since the switch, so that it is not registered again.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! `/v1/internal/deregistered`: what clients have asked this agent to deregister. A Lictor extension.
+//! `/v1/internal/deregistered`: the deregistrations that this agent has received. A Lictor extension.
 //!
 //! `kubectl lictor adopt` registers Consul's services and checks here while clients already arrive. It must leave out
 //! what one of them has deregistered, also if that request came first and got 404.
@@ -12,7 +12,7 @@ use super::agent_checks::resource;
 use crate::error::{HandlerResult, HttpError};
 use crate::extract::Caller;
 
-/// Only the first are kept, because an adoption asks soon after it has started the agent or emptied its list.
+/// Only the first are kept, because an adoption reads them soon after it has started the agent or emptied the list.
 const REQUESTS_MAX: usize = 4096;
 /// The most that an ID and a token may take together.
 const REQUEST_BYTES_MAX: usize = 512;
@@ -47,7 +47,7 @@ pub(super) fn record(caller: &Caller, kind: Kind, id: &str) {
 }
 
 /// `GET /v1/internal/deregistered?service-id=ID&service=NAME`, or with `check-id`: whether a client with the right to
-/// deregister it has asked for that. A check of the node has no `service`.
+/// deregister it has requested that. A check of the node has no `service`.
 pub(crate) async fn get(caller: Caller) -> HandlerResult {
     let (kind, id) = match (caller.params.text("service-id"), caller.params.text("check-id")) {
         (Some(id), None) => (Kind::Service, id),
