@@ -68,6 +68,8 @@ pub struct Archives {
     carried: PathBuf,
     /// Notified when a restore has, or may have, replaced the state.
     pub(crate) restored: Notify,
+    /// Held for the commit of a restore, and by [`Self::defer_restores`].
+    commit: tokio::sync::Mutex<()>,
     cluster: Arc<Cluster>,
     permissions: Arc<Permissions>,
     writer: Arc<RaftWriter>,
@@ -100,6 +102,7 @@ impl Archives {
             spool,
             carried,
             restored: Notify::new(),
+            commit: tokio::sync::Mutex::default(),
             cluster: Arc::clone(cluster),
             permissions: Arc::clone(permissions),
             writer: Arc::clone(writer),
@@ -110,6 +113,12 @@ impl Archives {
             clock: Arc::clone(&shared.clock),
             settings: Arc::clone(&shared.settings),
         }
+    }
+
+    /// Keeps restores from committing until the guard is dropped, so that a write that was derived from the old state
+    /// does not change the restored one.
+    pub(crate) async fn defer_restores(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.commit.lock().await
     }
 
     fn now(&self) -> Timestamp {

@@ -29,6 +29,8 @@ const LOG_PART_BYTES: usize = 512 * 1024;
 const PREFETCHED_PARTS: usize = 2;
 /// How long a finish request waits before the client has to poll again.
 const FINISH_WAIT: Duration = Duration::from_secs(2);
+/// How long a commit can be deferred. A restore may be the repair, so it then goes ahead.
+const DEFERRED_MAX: Duration = Duration::from_secs(30);
 /// The error suffix for a restore that failed before its commit.
 const UNCHANGED: &str = "nothing was changed";
 
@@ -298,6 +300,8 @@ impl Archives {
             Ok(Err(error)) => return Err(ApiError::failed(error.to_string())),
             Err(error) => return Err(ApiError::failed(format!("the snapshot could not be read: {error}"))),
         }
+
+        let _exclusive = timeout(DEFERRED_MAX, self.commit.lock()).await;
         let commit = Command::RestoreCommit(RestoreCommit { id, parts: sequence });
         let outcome = self.writer.write_as(LeaderTask::Restore, commit).await.map_err(|error| {
             let unknown = error.kind == ErrorKind::Uncertain;
@@ -336,9 +340,61 @@ pub(crate) async fn run(archives: Arc<Archives>, mut jobs: mpsc::Receiver<Job>) 
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
     use lictor_runtime::fs::MemoryFs;
 
+    use lictor_types::NodeName;
+    use lictor_types::check::SERF_HEALTH;
+    use serde_json::{from_value, json};
+
     use super::*;
+    use crate::leader::catalog;
+    use crate::testing;
+
+    #[tokio::test(start_paused = true)]
+    async fn member_that_leaves_during_a_restore_stays_in_the_restored_catalog() {
+        let server = testing::server().await;
+        let datacenter = &server.datacenter;
+        let nodes: Vec<NodeName> = Vec::from_iter((0..200).map(|number| format!("n{number}").parse().unwrap()));
+        for node in &nodes {
+            let check = json!({"CheckID": SERF_HEALTH, "Name": "Serf Health Status", "Status": "critical"});
+            let registration = from_value(json!({"Node": node, "Address": "10.0.0.9", "Check": check})).unwrap();
+            datacenter.writer.carry_out(LeaderTask::Reconcile, Command::Register(registration)).await.unwrap();
+        }
+
+        let file = datacenter.archives.fs.open(&datacenter.archives.spool, Open::Empty).unwrap();
+        let meta = Meta { version: 1, lictor: Some(Origin::default()), ..Meta::default() };
+        container::write(&datacenter.published.load().for_archive(), meta, Spooled { file: Arc::clone(&file), at: 0 })
+            .unwrap();
+
+        for round in 0..20 {
+            let before = datacenter.published.load();
+            let leave = async {
+                // Once a part is in the log, the commit is near.
+                while datacenter.published.load().index() == before.index() {
+                    tokio::time::advance(Duration::from_micros(10)).await;
+                }
+
+                for node in
+                    nodes.iter().take_while(|_| datacenter.published.load().restored_at() == before.restored_at())
+                {
+                    datacenter.members.left(node);
+                    tokio::time::advance(Duration::from_millis(10)).await;
+                }
+                std::future::pending::<Infallible>().await
+            };
+            tokio::select! {
+                restored = datacenter.archives.replace_state([round; 16], Arc::clone(&file)) => restored.unwrap(),
+                never = leave => match never {},
+            };
+
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let store = datacenter.published.load();
+            let missing = Vec::from_iter(nodes.iter().filter(|node| catalog::of_node(&store, node).is_none()));
+            assert!(missing.is_empty(), "round {round} lacks {missing:?}");
+        }
+    }
 
     #[test]
     fn late_duplicate_piece_does_not_rewind_upload() {

@@ -3,8 +3,9 @@
 //! A pass handles the members that have changed. A review, twice a second, also detects timeouts and sweeps over a fixed
 //! number of the other members, which finds the nodes that others have written.
 //!
-//! Invariant
+//! Invariants
 //! - A failed member is updated only if it is still in the catalog, so an explicit deregistration is not undone.
+//! - No restore commits during a pass, which would write the members of the old catalog over the restored nodes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -92,6 +93,7 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
         if progress.settled.len() > SETTLED_SPARE + 2 * table.count() {
             progress.settled.clear();
         }
+        let pass = datacenter.archives.defer_restores().await;
         let store = datacenter.published.load();
         if learnt_at != Some(store.restored_at()) {
             table.learn(&store, learnt_at.is_some());
@@ -127,6 +129,8 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
         drop(store);
         end_sessions(datacenter, ending).await;
         progress.write(datacenter, members).await;
+        drop(pass);
+
         tokio::time::sleep(RECONCILE_DELAY).await;
         let next = if table.needs_review.load(Ordering::Relaxed) { earliest } else { latest };
         let _either = tokio::time::timeout_at(next, table.changed.notified()).await;
