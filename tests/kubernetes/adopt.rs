@@ -213,6 +213,12 @@ fn reset(harness: &Harness, addresses: &Addresses) -> Outcome {
     shell(harness, "kubectl wait -n consul --for=condition=Ready consuldatacenter/dc1 --timeout=3m")?;
 
     setup::wait_for_consul(harness, addresses)?;
+    // An agent is a member before its readiness probe has passed, and the plan stops for a pod that is not ready.
+    harness.eventually("Consul's pods to be ready", seconds(120), || {
+        let pods = harness.kubectl(&["get", "pods", "-n", "consul", "-l", "app=consul", "-o=jsonpath={..ready}"])?;
+        if pods.split_whitespace().eq(vec!["true"; 3 + harness.nodes()]) { Ok(()) } else { Err(pods) }
+    })?;
+
     // The contenders of the run before have left their session.
     addresses.call(harness, "DELETE /v1/kv/leader", "").map(drop)
 }
