@@ -5,7 +5,7 @@
 //!
 //! Invariants
 //! - A failed member is updated only if it is still in the catalog, so an explicit deregistration is not undone.
-//! - No restore commits during a pass, which would write the members of the old catalog over the restored nodes.
+//! - A restore waits for a pass, within a limit, because that would write the old members over the restored nodes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
