@@ -1,6 +1,6 @@
 # Builds the image that `cargo xtask package --profile release` writes without a container engine; change both together.
 #
-#   docker build --tag lictor:0.6.0 .
+#   docker build --tag lictor:0.7.0 .
 
 # The version in rust-toolchain.toml.
 FROM rust:1.95.0-bookworm AS build

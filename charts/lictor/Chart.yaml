@@ -2,8 +2,8 @@ apiVersion: v2
 name: lictor
 description: The operator and sidecar injector of Lictor, a Consul-compatible service mesh and service registry
 type: application
-version: 0.6.0
-appVersion: 0.6.0
+version: 0.7.0
+appVersion: 0.7.0
 kubeVersion: ">=1.31.0-0"
 keywords: [consul, service-mesh, service-discovery, mtls]
 annotations:
