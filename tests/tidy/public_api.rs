@@ -1,6 +1,7 @@
 //! Every public path of a release must keep compiling. Building these modules is the test.
 //!
-//! Releases 0.4.0 (806f2001) and 0.5.0 (af011de1) have no module: every path that they added is hidden, and so internal.
+//! Releases 0.4.0 (806f2001), 0.5.0 (af011de1) and 0.6.0 (9bfdda61) have no module: every path that they added is hidden,
+//! and so internal.
 
 #![allow(unused_imports, reason = "importing is the test")]
 
