@@ -25,6 +25,8 @@ pub const V0_3_0: Release = Release { version: "0.3.0", commit: "15059d9e", vari
 pub const V0_4_0: Release = Release { version: "0.4.0", commit: "806f2001", variable: "LICTOR_BINARY_0_4_0" };
 /// Adds the CA's configuration as it was written, and claimed names and details in the history.
 pub const V0_5_0: Release = Release { version: "0.5.0", commit: "af011de1", variable: "LICTOR_BINARY_0_5_0" };
+/// Adds ports in intentions, writes over 1 MiB, request IDs of extended writes, and the indexes of reaped prefixes.
+pub const V0_6_0: Release = Release { version: "0.6.0", commit: "9bfdda61", variable: "LICTOR_BINARY_0_6_0" };
 
 impl Release {
     /// Whether the path of the binary is set.

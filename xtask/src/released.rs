@@ -24,7 +24,8 @@ pub(crate) const V0_2_0: Released = Released { commit: "db16e002", variable: "LI
 pub(crate) const V0_3_0: Released = Released { commit: "15059d9e", variable: "LICTOR_BINARY_0_3_0" };
 pub(crate) const V0_4_0: Released = Released { commit: "806f2001", variable: "LICTOR_BINARY_0_4_0" };
 pub(crate) const V0_5_0: Released = Released { commit: "af011de1", variable: "LICTOR_BINARY_0_5_0" };
-pub(crate) const ALL: [Released; 5] = [V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0];
+pub(crate) const V0_6_0: Released = Released { commit: "9bfdda61", variable: "LICTOR_BINARY_0_6_0" };
+pub(crate) const ALL: [Released; 6] = [V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0];
 
 /// Passes the binaries of `releases` to the tests that `command` runs.
 pub(crate) fn provide(workspace: &Workspace, releases: &[Released], command: &mut Command) -> Result<()> {
