@@ -1,11 +1,13 @@
 //! Cluster bootstrap, and cluster discovery for a server with an empty log.
 //!
 //! The server probes every server behind its join addresses, plus the servers known to gossip, so one address is
-//! enough. If any of them belongs to a cluster, it joins that cluster as a learner. Otherwise the server with the
-//! smallest id initializes the cluster, once, when exactly `bootstrap_expect` servers (itself included) report the same
-//! set and every server known to gossip responds. A server without `bootstrap_expect` never bootstraps and is not
-//! counted. A server that has a log skips all this and resumes from it.
+//! enough. If any of them belongs to a cluster, it joins that cluster as a learner; of several clusters, the one with
+//! the most servers among them. Otherwise the server with the smallest id initializes the cluster, once, when exactly
+//! `bootstrap_expect` servers (itself included) report the same set and every server known to gossip responds. A server
+//! without `bootstrap_expect` never bootstraps and is not counted. A server that has a log skips all this and resumes
+//! from it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,7 +73,20 @@ impl WarningThrottle {
     }
 }
 
-/// Joins or bootstraps a cluster. Returns once this server is a member.
+/// Bootstraps a cluster of this server alone, unless it has a log. Call it before serving other servers: with `node_id`,
+/// an emptied server has the id of a voter elsewhere, and must not vote or take entries in that voter's name.
+pub(crate) async fn found_alone(datacenter: &ServerDatacenter, own: &ServerAddress) {
+    if datacenter.consensus.is_initialized().await {
+        return;
+    }
+
+    tracing::info!(servers = 1, "bootstrapping a new cluster");
+    if let Err(error) = initialize(datacenter, std::slice::from_ref(own)).await {
+        tracing::warn!(%error, "failed to bootstrap the cluster");
+    }
+}
+
+/// Joins or bootstraps a cluster. Returns once this server has a log.
 pub async fn find_cluster(
     datacenter: Arc<ServerDatacenter>,
     join: Vec<String>,
@@ -80,7 +95,8 @@ pub async fn find_cluster(
 ) {
     let mut round = 0u32;
     let (mut warnings, mut join_warnings) = (WarningThrottle::default(), WarningThrottle::default());
-    while !datacenter.cluster.is_member() {
+    // A server whose log lists only other servers has left. `rejoin` takes it back, and only to its own cluster.
+    while datacenter.cluster.servers().is_empty() {
         let own = probe.borrow().clone();
         let others = datacenter.members.servers().into_iter().filter(|it| it.id != own.server.id);
         let gossiped: Vec<String> = others.filter_map(|it| server_address(&it)).collect();
@@ -116,6 +132,10 @@ pub async fn find_cluster(
 fn awaited(expect: u32, found: usize, probes: &[(String, Probe)], gossiped: &[String]) -> &'static str {
     let expects_others = |it: &Probe| it.bootstrap_expect > 0 && it.bootstrap_expect != expect;
     match expect {
+        _ if clusters(probes).len() > 1 => {
+            "cannot join: the servers belong to different clusters, of which none has the most; stop the servers of \
+             the wrong one, or remove them from retry_join"
+        }
         0 => {
             "waiting for a cluster to join: list its servers in retry_join, or bootstrap a new one with \
              bootstrap_expect"
@@ -134,6 +154,22 @@ fn awaited(expect: u32, found: usize, probes: &[(String, Probe)], gossiped: &[St
         }
         _ => "waiting for the other servers before bootstrapping",
     }
+}
+
+/// The addresses of the servers of each cluster, largest first. Servers without a cluster ID count as one cluster.
+fn clusters(probes: &[(String, Probe)]) -> Vec<Vec<&String>> {
+    // One server can respond at a name and at an IP address.
+    let mut servers = BTreeSet::new();
+    let mut by_id: BTreeMap<&Option<String>, Vec<&String>> = BTreeMap::new();
+    for (address, probe) in probes {
+        if probe.initialized && servers.insert(&probe.server.id) {
+            by_id.entry(&probe.cluster_id).or_default().push(address);
+        }
+    }
+
+    let mut clusters: Vec<Vec<&String>> = by_id.into_values().collect();
+    clusters.sort_by_key(|addresses| Reverse(addresses.len()));
+    clusters
 }
 
 fn all_responded(gossiped: &[String], probes: &[(String, Probe)]) -> bool {
@@ -167,9 +203,14 @@ fn decide(
     expect: u32,
     gossiped: &[String],
 ) -> Step {
-    if let Some((address, _)) = probes.iter().find(|(_, it)| it.initialized && it.server.id != own.id) {
-        return Step::Join(address.clone());
+    let others: Vec<(String, Probe)> = probes.iter().filter(|(_, probe)| probe.server.id != own.id).cloned().collect();
+    match clusters(&others).as_slice() {
+        [] => {}
+        // Either could be that of an emptied server which has bootstrapped again.
+        [largest, second, ..] if largest.len() == second.len() => return Step::Wait,
+        [largest, ..] => return Step::Join(largest[0].clone()),
     }
+
     let all_agree = probes
         .iter()
         .filter(|(_, it)| it.server.id != own.id && it.bootstrap_expect > 0)
@@ -316,6 +357,19 @@ mod tests {
         tokio::time::advance(WARN_INTERVAL).await;
         assert!(fails(Some("TLS with a:8300: UnknownIssuer")), "it is not forgotten");
         assert!(!fails(None) && !fails(Some("refused")), "a response in between resets the throttle");
+    }
+
+    #[test]
+    fn of_two_clusters_only_the_larger_is_joined() {
+        let of_cluster = |id, cluster: &str| {
+            let (address, probe) = probe(id, &[], true);
+            (address, Probe { cluster_id: Some(cluster.into()), ..probe })
+        };
+        let probes = [of_cluster("a", "emptied"), of_cluster("b", "old"), of_cluster("c", "old")];
+
+        assert_eq!(decide(&server("d"), &[server("d")], &probes, 1, &[]), Step::Join("b:8300".into()));
+        assert_eq!(decide(&server("d"), &[server("d")], &probes[..2], 1, &[]), Step::Wait);
+        assert!(awaited(1, 1, &probes[..2], &[]).contains("different clusters"));
     }
 
     #[test]

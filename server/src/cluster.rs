@@ -1,12 +1,15 @@
 //! This server's view of its Raft cluster: who is a member, who leads, and how to reach the leader.
 
 mod barriers;
+mod leader_transport;
 mod setup;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_rpc::forward::RpcPool;
+use lictor_runtime::Tasks;
+use lictor_runtime::transport::SharedTransport;
 use lictor_state::published::Published;
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Request, RequestBody, Response, ServerAddress};
@@ -17,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::raft::{Consensus, Leader};
 use crate::raft_address;
 use crate::shared::Shared;
+use leader_transport::LeaderTransport;
 
 pub(crate) use barriers::refuse_read;
 
@@ -38,17 +42,21 @@ pub(crate) struct Cluster {
     hold: Duration,
     consensus: Consensus,
     published: Arc<Published>,
-    peers: Arc<RpcPool>,
+    /// The connections for requests to the leader, which lead only to servers of this cluster.
+    pub(crate) to_leader: RpcPool,
 }
 
 impl Cluster {
-    pub(crate) fn new(shared: &Shared) -> Self {
+    pub(crate) fn new(shared: &Shared, transport: SharedTransport, tasks: &Tasks) -> Self {
+        let transport =
+            LeaderTransport { own: shared.consensus.id(), inner: transport, peers: Arc::clone(&shared.peers) };
+
         Self {
             has_leader: watch::Sender::new(false),
             hold: shared.settings.hold,
             consensus: shared.consensus.clone(),
             published: Arc::clone(&shared.published),
-            peers: Arc::clone(&shared.peers),
+            to_leader: RpcPool::new(Arc::new(transport), tasks),
         }
     }
 
@@ -140,7 +148,7 @@ impl Cluster {
         let limit = deadline.saturating_duration_since(Instant::now());
         let result = tokio::select! {
             biased;
-            result = self.peers.call(&target.address, request, limit) => result,
+            result = self.to_leader.call(&target.address, request, limit) => result,
             () = self.replaced(&target) => {
                 let why = format!("{} did not respond before leadership changed", target.address);
                 return Err(ApiError::new(ErrorKind::Uncertain, why));

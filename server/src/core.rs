@@ -166,7 +166,12 @@ impl Core {
                 write_batcher,
                 restore_jobs,
             };
-            let datacenter = Arc::new(assembly::assemble(shared, inputs));
+            let datacenter = Arc::new(assembly::assemble(shared, inputs, &tasks));
+
+            let join: Vec<String> = settings.join.into_iter().filter(|it| *it != settings.own.address).collect();
+            if settings.bootstrap_expect == 1 && join.is_empty() {
+                bootstrap::found_alone(&datacenter, &settings.own).await;
+            }
 
             rpc.spawn(rpc::serve(Arc::clone(&datacenter), deps.transport, rpc.clone()));
             metrics::show_gauges(&datacenter);
@@ -176,7 +181,6 @@ impl Core {
             tasks.spawn(archive::sweep(Arc::clone(&datacenter.archives)));
             tasks.spawn(report_broken(datacenter.consensus.fatal(), fatal.clone()));
             tasks.spawn(follow_cluster(Arc::clone(&datacenter), deps.directory.clone(), deps.trust, fatal.clone()));
-            let join: Vec<String> = settings.join.into_iter().filter(|it| *it != settings.own.address).collect();
             let own = settings.own.clone();
             presence.spawn(rejoin::watch(Arc::clone(&datacenter), deps.directory, join.clone(), own, fatal.clone()));
             tasks.spawn(bootstrap::find_cluster(Arc::clone(&datacenter), join, settings.bootstrap_expect, probe));

@@ -166,7 +166,9 @@ impl ServerDatacenter {
     fn current_probe(&self) -> Probe {
         let mut probe = self.probe.borrow().clone();
         probe.initialized |= self.cluster.is_member();
-        probe.cluster_id = self.published.load().cluster().map(|it| it.cluster_id.clone());
+        let applied = self.published.look(|store| store.cluster().map(|cluster| cluster.cluster_id.clone()));
+        // A restarted server may apply its log only once it has a leader.
+        probe.cluster_id = applied.or_else(|| self.consensus.directory().cluster_id());
         probe
     }
 

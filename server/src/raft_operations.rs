@@ -70,8 +70,18 @@ impl RaftOperations {
                 server.name, member.server.address, server.address
             )));
         }
+
+        // A released server accepts the entries of a leader that presents no cluster ID, whatever its own cluster is.
+        let recorded = self.consensus.directory().set_cluster_id(&self.cluster_id()?);
+        recorded.map_err(|error| ApiError::failed(error.to_string()))?;
         self.consensus.add_learner(id, server).await.map_err(raft_address::refuse)?;
         Ok(Report::Servers(self.cluster.servers(), None))
+    }
+
+    fn cluster_id(&self) -> Result<String, ApiError> {
+        let cluster_id = self.published.look(|store| store.cluster().map(|cluster| cluster.cluster_id.clone()));
+
+        cluster_id.ok_or_else(|| ApiError::new(ErrorKind::Unavailable, "this cluster has no ID yet; retry shortly"))
     }
 
     /// Returns whether this leader has had recent contact with a server.
@@ -169,9 +179,13 @@ impl RaftOperations {
             let why = "cannot report membership: this server has no contact with a leader";
             return Err(ApiError::new(ErrorKind::Unavailable, why));
         }
-        let status =
-            if self.raft_member(|it| it.id == id).is_some() { PeerStatus::Member } else { PeerStatus::Stranger };
-        Ok(Report::Standing(status))
+        if self.raft_member(|member| member.id == id).is_some() {
+            return Ok(Report::Standing(PeerStatus::Member));
+        }
+
+        // A released server would join next, unless a probe shows it another cluster ID than its own.
+        self.cluster_id()?;
+        Ok(Report::Standing(PeerStatus::Stranger))
     }
 }
 

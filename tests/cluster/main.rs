@@ -49,6 +49,7 @@ mod sign_on;
 mod sizes;
 mod snapshot;
 mod startup_errors;
+mod strangers;
 mod sync_error;
 mod systemd;
 mod upgrade;

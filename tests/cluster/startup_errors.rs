@@ -244,14 +244,18 @@ async fn server_never_joins_another_cluster_with_existing_data() {
     // The leader of its own cluster keeps running and logs the misconfiguration.
     let mut leads = server(home, "alone", &alone, &join(&[&b]));
     leads.start();
-    until_refused(&mut stray).await;
-    for text in [stray.log(), eventually_logged(&leads, "belongs to the cluster").await] {
+    for agent in [&mut stray, &mut leads] {
+        let text = eventually_logged(agent, "belongs to the cluster").await;
         assert!(text.contains(&format!("but the server at {b}:8300 belongs to the cluster")), "{text}");
-        assert!(
-            text.contains("give this server the addresses of its own cluster, or an empty data directory"),
-            "{text}"
-        );
+        assert!(text.contains("correct retry_join, or restart the server that is in the wrong cluster"), "{text}");
+        assert_eq!(agent.ended(), None, "{text}");
     }
+    of_a[1].start();
+    let client = stray.client();
+    eventually("its own cluster is back", START_LIMIT, || {
+        client.put_bytes("/v1/kv/own", &[], Bytes::from_static(b"2"))
+    })
+    .await;
     leads.client().put_bytes("/v1/kv/own", &[], Bytes::from_static(b"2")).await.expect("it serves its cluster");
     let (raft, _) = of_b.client().get_json::<Value>("/v1/operator/raft/configuration", &[]).await.expect("its members");
     assert_eq!(raft["Servers"].as_array().map(Vec::len), Some(1), "the other cluster took it in: {raft}");

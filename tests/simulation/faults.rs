@@ -1,5 +1,7 @@
 //! Fault injection, determined by the seed.
 
+mod strangers;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -36,6 +38,8 @@ pub(crate) enum Bias {
     Members,
     /// Followers are restored from older copies of their disks.
     Backups,
+    /// One server bootstraps and the others join it. Emptied, restored and foreign servers then stand in for them.
+    Strangers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,9 +67,11 @@ enum Fault {
     Replace,
     /// A follower restarts from an older copy of its disk.
     Restore,
+    /// A server with other data has the name and the address of a member for a while.
+    Stranger,
 }
 
-const ALL: [Fault; 19] = [
+const ALL: [Fault; 20] = [
     Fault::KillLeader,
     Fault::KillAny,
     Fault::KillAll,
@@ -85,6 +91,7 @@ const ALL: [Fault; 19] = [
     Fault::Grow,
     Fault::Replace,
     Fault::Restore,
+    Fault::Stranger,
 ];
 
 /// Network latency without faults.
@@ -114,6 +121,8 @@ pub(crate) struct Nemesis {
     pub(crate) broken: Arc<Mutex<Vec<String>>>,
     /// Servers that joined or were replaced.
     pub(crate) member_changes: Arc<AtomicU64>,
+    /// Strangers that stood in for a member.
+    pub(crate) strangers: Arc<AtomicU64>,
     pub(crate) talk: bool,
 }
 
@@ -129,6 +138,7 @@ impl Nemesis {
             Bias::Transfers => vec![Fault::Transfer, Fault::Transfer, Fault::Slow, Fault::CutPair],
             Bias::Members => vec![Fault::Grow, Fault::Replace, Fault::KillLeader, Fault::IsolateLeader],
             Bias::Backups => vec![Fault::Restore],
+            Bias::Strangers => vec![Fault::Stranger],
             Bias::None => ALL.into_iter().filter(|_| self.rng.below(3) > 0).collect(),
         };
         // Start each seed with a fault that forces a leader change.
@@ -201,6 +211,7 @@ impl Nemesis {
             Fault::Grow => self.grow().await,
             Fault::Replace => self.replace().await,
             Fault::Restore => self.restore().await,
+            Fault::Stranger => self.stranger().await,
         }
     }
 
@@ -456,7 +467,7 @@ impl Nemesis {
 }
 
 /// Returns whether `holds` becomes true within `limit`.
-async fn within(limit: Duration, holds: impl Fn() -> bool) -> bool {
+pub(crate) async fn within(limit: Duration, holds: impl Fn() -> bool) -> bool {
     let begun = Instant::now();
     while !holds() {
         if begun.elapsed() > limit {

@@ -10,15 +10,17 @@ use lictor_types::session::SessionBehavior;
 use lictor_types::{Answer, Block, Command, Consistency, Credential, Index, Operation, Query, QueryOptions, Session};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::checked;
 use crate::clients::registration;
 use crate::faults::Bias;
 use crate::read_your_writes::{KEY, TestCluster, put};
 use crate::run::{Plan, on_simulated_time, writable_at};
 use crate::servers::{SERVERS, address};
+use crate::{checked, number};
 
 /// Seeds of each kind in a full run.
 const SEEDS: u64 = 6;
+/// A seed has only a few strangers, of many combinations of data and flags.
+const STRANGER_SEEDS: u64 = 60;
 
 fn all_well(bias: Bias, change: impl Fn(&mut Plan)) {
     for seed in 1..=lictor_tests::sized(1, SEEDS) {
@@ -69,6 +71,26 @@ fn follower_restored_from_a_backup_rejoins_as_a_new_server() {
         assert_eq!(report.violations, Vec::<String>::new(), "seed {}", report.seed);
         assert!(report.member_changes > 0, "seed {}: no restored server was replaced", report.seed);
     }
+}
+
+/// Ours: beside an emptied server with `-bootstrap`, the majority exited, forwarded its writes there, or joined it.
+#[test]
+fn no_stranger_harms_the_majority() {
+    let seeds = match number("LICTOR_SEED") {
+        Some(seed) => seed..=seed,
+        None => 1..=number("LICTOR_SEEDS").unwrap_or(lictor_tests::sized(3, STRANGER_SEEDS)),
+    };
+
+    let mut problems = Vec::new();
+    for seed in seeds {
+        let report = checked(Plan { bias: Bias::Strangers, talk: number("LICTOR_SEED").is_some(), ..Plan::of(seed) });
+        problems.extend(report.violations.iter().take(3).map(|violation| format!("seed {seed}: {violation:.400}")));
+        if report.strangers == 0 || report.undecided > 0 {
+            problems.push(format!("seed {seed} had no stranger, or an undecided history, so it does not count"));
+        }
+    }
+
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
 /// Consul, at scale: a watch on a constantly changing key overloaded its client and server.

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::{Client, ClientContext};
-use crate::faults::{Bias, CALM, Nemesis};
+use crate::faults::{Bias, CALM, Nemesis, within};
 use crate::history::History;
 use crate::network::Network;
-use crate::servers::{SERVERS, Servers, Shape};
+use crate::servers::{Launch, SERVERS, Servers, Shape};
 use crate::trace::Trace;
 use crate::watchers::Watcher;
 use crate::{checks, groups, invariants, locks, reach};
@@ -88,6 +88,8 @@ pub(crate) struct Report {
     pub(crate) undecided: u64,
     /// Servers that joined or were replaced.
     pub(crate) member_changes: u64,
+    /// Strangers that stood in for a member.
+    pub(crate) strangers: u64,
     /// How often the servers compared their states themselves.
     pub(crate) comparisons: u64,
     /// The Raft ID of each server reported as diverging, with its index in this run.
@@ -166,10 +168,8 @@ async fn simulate(plan: Plan) -> Report {
         stop: Arc::new(AtomicBool::new(false)),
     };
     let broken = Arc::new(Mutex::new(Vec::new()));
-    for server in 0..SERVERS {
-        if let Err(error) = servers.start(server).await {
-            broken.lock().push(error);
-        }
+    if let Err(error) = start_servers(&servers, plan.bias).await {
+        broken.lock().push(error);
     }
     let changes = Arc::new(Mutex::new(0));
     tasks.spawn(watch_leaders(servers.clone(), Arc::clone(&changes), trace.clone()));
@@ -187,7 +187,6 @@ async fn simulate(plan: Plan) -> Report {
         let client = Client::new(&context, number, fork(), plan.think_micros);
         workers.spawn_to_end(client.run());
     }
-    let member_changes = Arc::new(AtomicU64::new(0));
     let nemesis = Nemesis {
         servers: servers.clone(),
         network,
@@ -195,7 +194,8 @@ async fn simulate(plan: Plan) -> Report {
         history: context.history.clone(),
         bias: plan.bias,
         broken: Arc::clone(&broken),
-        member_changes: Arc::clone(&member_changes),
+        member_changes: Arc::default(),
+        strangers: Arc::default(),
         talk: plan.talk,
     };
     if broken.lock().is_empty() {
@@ -232,7 +232,8 @@ async fn simulate(plan: Plan) -> Report {
         grants: context.history.grants(),
         transactions: context.history.written(groups::PREFIX),
         undecided,
-        member_changes: member_changes.load(Ordering::Relaxed),
+        member_changes: nemesis.member_changes.load(Ordering::Relaxed),
+        strangers: nemesis.strangers.load(Ordering::Relaxed),
         comparisons: totals.last.values().sum(),
         differing: totals.differing,
         simulated_seconds: begun.elapsed().as_secs(),
@@ -240,6 +241,25 @@ async fn simulate(plan: Plan) -> Report {
         events,
         lines,
     }
+}
+
+async fn start_servers(servers: &Servers, bias: Bias) -> Result<(), String> {
+    if bias == Bias::Strangers {
+        servers.start_as(0, Launch::ALONE).await?;
+        writable_at(servers, &[0], RECOVERY).await?;
+        servers.take_first_copy();
+    }
+
+    for server in 0..SERVERS {
+        servers.start(server).await?;
+    }
+
+    // Servers that join are learners at first, and the first fault would take away the only voter.
+    let all_vote = || servers.membership(0).is_some_and(|members| members.voters.len() == SERVERS && !members.changing);
+    if bias == Bias::Strangers && !within(RECOVERY, all_vote).await {
+        return Err(format!("the servers that joined do not vote within {RECOVERY:?}"));
+    }
+    Ok(())
 }
 
 /// Counts leader changes.

@@ -15,7 +15,7 @@ use lictor_server::datacenter::{ServerDatacenter, ServerSettings};
 use lictor_server::leader::Founding;
 use lictor_server::leader::state_hash::Comparisons;
 use lictor_server::login::LoginMethods;
-use lictor_server::raft::{DataDirectory, Drive, LogOptions, Membership, Role, Settings, Status};
+use lictor_server::raft::{DataDirectory, Drive, LogOptions, Membership, Role, ServerId, Settings, Status};
 use lictor_server::state_hash::StateHashSettings;
 use lictor_state::Store;
 use lictor_state::access::Authorizer;
@@ -79,6 +79,20 @@ pub(crate) struct Shape {
     pub(crate) management: Option<&'static str>,
 }
 
+/// The flags that decide how a server without a log finds its cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Launch {
+    pub(crate) bootstrap_expect: u32,
+    /// Whether it has the addresses of all servers, or none.
+    pub(crate) has_join_addresses: bool,
+    pub(crate) node_id: Option<ServerId>,
+}
+
+impl Launch {
+    /// `-bootstrap` and nothing else.
+    pub(crate) const ALONE: Self = Self { bootstrap_expect: 1, has_join_addresses: false, node_id: None };
+}
+
 struct Running {
     core: Core,
     id: String,
@@ -122,6 +136,8 @@ pub(crate) struct ServerHandle {
 pub(crate) struct Servers {
     datacenter: &'static str,
     machines: Arc<Mutex<Vec<Machine>>>,
+    /// The disk of server 0 from the time when it was the only voter, if it ever was.
+    first_copy: Arc<Mutex<Option<MemoryFs>>>,
     network: Network,
     shape: Shape,
     rng: SeededRng,
@@ -141,6 +157,7 @@ impl Servers {
         Self {
             datacenter: "dc1",
             machines: Arc::new(Mutex::new(machines)),
+            first_copy: Arc::default(),
             network,
             shape,
             seal: Arc::new(SealKey::generate(&rng).expect("any bytes are a key")),
@@ -155,12 +172,27 @@ impl Servers {
         Self { datacenter, ..self }
     }
 
+    /// Other machines with empty disks, which have the same names, addresses and seal key.
+    pub(crate) fn strangers(&self) -> Self {
+        let rng = SeededRng::new(self.rng.next_u64());
+        let shape = Shape { faulty: None, ..self.shape };
+        let strangers = Self::new(self.network.clone(), shape, rng, self.tasks.clone(), self.trace.clone());
+
+        Self { datacenter: self.datacenter, seal: Arc::clone(&self.seal), ..strangers }
+    }
+
     pub(crate) fn address(&self, server: usize) -> String {
         if self.datacenter == "dc1" { address(server) } else { format!("{}-{}", self.datacenter, address(server)) }
     }
 
     /// Starts a server from its disk, unless it is running.
     pub(crate) async fn start(&self, server: usize) -> Result<(), String> {
+        let launch = Launch { bootstrap_expect: self.shape.servers as u32, has_join_addresses: true, node_id: None };
+        self.start_as(server, launch).await
+    }
+
+    /// Like `start`, with these flags.
+    pub(crate) async fn start_as(&self, server: usize, launch: Launch) -> Result<(), String> {
         let (disk, life, clock) = {
             let mut machines = self.machines.lock();
             let machine = &mut machines[server];
@@ -171,7 +203,7 @@ impl Servers {
             (machine.disk.clone(), machine.life, machine.clock.clone())
         };
         let rng: Arc<dyn Rng> = Arc::new(SeededRng::new(self.rng.next_u64()));
-        let directory = DataDirectory::open(Arc::new(disk), Path::new("/data"), &*rng);
+        let directory = DataDirectory::open_as(Arc::new(disk), Path::new("/data"), launch.node_id, &*rng);
         let directory = directory.map_err(|error| format!("server {server} does not start again: {error}"))?;
         let host = self.network.host(&self.address(server), PeerIdentity::Server);
         let wan = host.dialer(PeerIdentity::ServerElsewhere { datacenter: self.datacenter.into() });
@@ -187,7 +219,7 @@ impl Servers {
             directory: Arc::new(directory),
         };
         let id = deps.directory.server_id().to_string();
-        let settings = self.settings(server, id.clone());
+        let settings = self.settings(server, id.clone(), launch);
         // This bug can only be injected at startup.
         let injected = (self.shape.faulty == Some(server)).then(|| Bug::ApplyNotDeterministic.inject());
         let core = Core::start(settings, deps).await;
@@ -198,7 +230,8 @@ impl Servers {
         Ok(())
     }
 
-    fn settings(&self, server: usize, id: String) -> CoreSettings {
+    fn settings(&self, server: usize, id: String, launch: Launch) -> CoreSettings {
+        let join_addresses = if launch.has_join_addresses { self.shape.servers } else { 0 };
         let name: lictor_types::NodeName = format!("server-{server}").parse().expect("a legal name");
         CoreSettings {
             own: ServerAddress { id: id.clone(), name: name.clone(), address: self.address(server) },
@@ -214,8 +247,8 @@ impl Servers {
                 status: MemberStatus::Alive,
                 protocols: None,
             },
-            bootstrap_expect: self.shape.servers as u32,
-            join: (0..self.shape.servers).map(|server| self.address(server)).collect(),
+            bootstrap_expect: launch.bootstrap_expect,
+            join: (0..join_addresses).map(|server| self.address(server)).collect(),
             raft: Settings {
                 drive: Drive::Tasks,
                 kept_short: RaftLog {
@@ -357,6 +390,15 @@ impl Servers {
         copy.copy()
     }
 
+    /// Backs up server 0, which must be the only voter.
+    pub(crate) fn take_first_copy(&self) {
+        *self.first_copy.lock() = Some(self.back_up(0));
+    }
+
+    pub(crate) fn first_copy(&self) -> Option<MemoryFs> {
+        self.first_copy.lock().as_ref().map(MemoryFs::copy)
+    }
+
     /// Replaces a stopped machine's disk with an earlier copy.
     pub(crate) fn restore(&self, server: usize, backup: MemoryFs) {
         self.trace.note(|| format!("server {server} is restored from a backup"));
@@ -376,6 +418,12 @@ impl Servers {
     /// The raft id of a server that runs.
     pub(crate) fn id(&self, server: usize) -> Option<String> {
         self.machines.lock()[server].running.as_ref().map(|it| it.id.clone())
+    }
+
+    /// The cluster ID in the state of a server that runs.
+    pub(crate) fn cluster_id(&self, server: usize) -> Option<String> {
+        let state = self.machines.lock()[server].running.as_ref()?.core.state();
+        state.cluster().map(|cluster| cluster.cluster_id.clone())
     }
 
     /// The state hash comparisons of the running servers.

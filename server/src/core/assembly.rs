@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 
 use lictor_agent_core::events::Ring;
 use lictor_rpc::write_batcher::WriteBatcher;
+use lictor_runtime::Tasks;
 use lictor_runtime::transport::SharedTransport;
 use lictor_state::access::Authorizer;
 use lictor_types::rpc::Probe;
@@ -56,11 +57,11 @@ pub(super) struct Inputs<'a> {
     pub(super) restore_jobs: mpsc::Sender<Job>,
 }
 
-pub(super) fn assemble(shared: Shared, inputs: Inputs<'_>) -> ServerDatacenter {
+pub(super) fn assemble(shared: Shared, inputs: Inputs<'_>, tasks: &Tasks) -> ServerDatacenter {
     let Inputs { authorizer, directory, transport, hasher, time, probe, write_batcher, restore_jobs } = inputs;
     let admission = Admission::new(&shared.settings.requests, &shared.server_metrics.metrics);
 
-    let cluster = Arc::new(Cluster::new(&shared));
+    let cluster = Arc::new(Cluster::new(&shared, Arc::clone(&transport), tasks));
     let permissions = Arc::new(Permissions::new(&shared, authorizer.clone()));
     let features = Arc::new(Features::new(&shared));
     let history = Arc::new(History::new(&shared, &cluster, &permissions, &features));

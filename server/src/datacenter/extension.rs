@@ -51,7 +51,7 @@ impl ServerDatacenter {
         let limit = deadline.saturating_duration_since(Instant::now());
         tokio::select! {
             biased;
-            response = self.peers.execute(&leader.address, (credential.clone(), command), limit) => response,
+            response = self.cluster.to_leader.execute(&leader.address, (credential.clone(), command), limit) => response,
             () = self.cluster.replaced(&leader) => Err(ApiError::no_leader()),
         }
     }

@@ -124,7 +124,7 @@ impl ServerDatacenter {
         };
         let result = tokio::select! {
             biased;
-            result = self.peers.keepalives(&leader.address, batch, self.settings.hold) => result,
+            result = self.cluster.to_leader.keepalives(&leader.address, batch, self.settings.hold) => result,
             () = self.cluster.replaced(&leader) => return Some(Err(ApiError::no_leader())),
         };
         match result {

@@ -189,6 +189,16 @@ impl DataDirectory {
         Ok(())
     }
 
+    /// Like [`Self::set_cluster_id`], but an id that is already recorded stays.
+    pub(crate) fn adopt_cluster_id(&self, cluster_id: &str) -> Result<(), DataDirectoryError> {
+        let mut recorded = self.cluster_id.lock();
+        if recorded.is_none() {
+            self.save(Some(cluster_id))?;
+            *recorded = Some(cluster_id.to_owned());
+        }
+        Ok(())
+    }
+
     /// Makes every later [`DataDirectory::open`] fail as damaged, for this reason.
     pub(super) fn mark_damaged(&self, why: &str) -> io::Result<()> {
         write_whole(&*self.fs, &self.path.join(DAMAGED), why.as_bytes())

@@ -10,7 +10,7 @@ use openraft::raft::ClientWriteResponse;
 use tokio::time::{Instant, timeout};
 
 use super::types::{RaftMembership, Server, ServerId, Types};
-use super::{Consensus, InitializeError, Leader, MembershipError};
+use super::{Consensus, DataDirectory, InitializeError, Leader, MembershipError};
 
 /// A server and what raft knows of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +62,12 @@ impl Consensus {
     /// This server belongs to a cluster already or is not among the members.
     pub async fn initialize(&self, members: BTreeMap<ServerId, Server>) -> Result<(), InitializeError> {
         match self.inner.raft.initialize(members).await {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                // Requests of other servers are checked against the reported membership, which follows a moment later.
+                let wait = self.inner.raft.wait(Some(self.inner.settings.deadline));
+                let reported = wait.metrics(|metrics| metrics.membership_config.log_id().is_some(), "membership").await;
+                reported.map(drop).map_err(|error| InitializeError::Fatal(error.to_string()))
+            }
             Err(RaftError::APIError(RaftInitializeError::NotAllowed(_))) => Err(InitializeError::AlreadyInitialized),
             Err(RaftError::APIError(RaftInitializeError::NotInMembers(_))) => Err(InitializeError::NotAMember),
             Err(RaftError::Fatal(error)) => Err(InitializeError::Fatal(error.to_string())),
@@ -73,6 +78,11 @@ impl Consensus {
     pub async fn is_initialized(&self) -> bool {
         // If Raft has stopped, report it as initialized so that no caller tries to bootstrap it.
         self.inner.raft.is_initialized().await.unwrap_or(true)
+    }
+
+    /// The data directory, which has the cluster id that this server presents to others.
+    pub(crate) fn directory(&self) -> &DataDirectory {
+        &self.inner.service.directory
     }
 
     /// The members.

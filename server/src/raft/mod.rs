@@ -23,6 +23,7 @@ mod election;
 mod error;
 mod executor;
 mod full_disk;
+mod kinship;
 mod log;
 mod membership;
 mod network;
@@ -54,6 +55,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Raft, RaftMetrics, ServerState};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 pub use data_directory::{DataDirectory, DataDirectoryError};
 pub use error::{InitializeError, MembershipError, ProposeError, ReadError, StartError};
@@ -185,6 +187,7 @@ impl Consensus {
         let throttle = Throttle::default();
         let service = Arc::new(Service {
             raft: raft.clone(),
+            metrics: raft.metrics(),
             directory,
             log: log.clone(),
             throttle: throttle.clone(),
@@ -273,11 +276,21 @@ impl Consensus {
     /// # Errors
     /// See [`ProposeError`]. Only [`ProposeError::Unavailable`] leaves open whether it was applied.
     pub async fn propose(&self, envelope: Vec<u8>) -> Result<Vec<u8>, ProposeError> {
+        self.propose_unless(None, envelope).await
+    }
+
+    /// Like [`Self::propose`]. If `withdrawn` is cancelled before the envelope is appended, it never is, and the error
+    /// is [`ProposeError::NotLeader`]. So it precedes in the log whatever is proposed after the cancellation.
+    pub(crate) async fn propose_unless(
+        &self,
+        withdrawn: Option<CancellationToken>,
+        envelope: Vec<u8>,
+    ) -> Result<Vec<u8>, ProposeError> {
         let inner = &*self.inner;
         self.check_proposal(&envelope)?;
 
         let (reply, outcome) = oneshot::channel();
-        inner.proposals.try_send(Proposal { envelope, reply }).map_err(|error| match error {
+        inner.proposals.try_send(Proposal { envelope, withdrawn, reply }).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ProposeError::Overloaded { limit: inner.settings.proposal_queue },
             mpsc::error::TrySendError::Closed(_) => ProposeError::Fatal("this server is stopping".to_owned()),
         })?;

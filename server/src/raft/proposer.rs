@@ -8,6 +8,7 @@ use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use super::log::Extent;
 use super::state_machine::Applier;
@@ -28,10 +29,16 @@ const LEASE_POLL: Duration = Duration::from_millis(10);
 /// A queued proposal.
 pub(super) struct Proposal {
     pub envelope: Vec<u8>,
+    /// Once this is cancelled, the envelope must not be appended.
+    pub withdrawn: Option<CancellationToken>,
     pub reply: oneshot::Sender<Result<Vec<u8>, ProposeError>>,
 }
 
-type Replies = Vec<oneshot::Sender<Result<Vec<u8>, ProposeError>>>;
+impl Proposal {
+    fn is_withdrawn(&self) -> bool {
+        self.withdrawn.as_ref().is_some_and(CancellationToken::is_cancelled)
+    }
+}
 
 /// Batches proposals until the channel closes.
 pub(super) async fn run(
@@ -49,18 +56,16 @@ pub(super) async fn run(
     };
     let size = |proposal: &Proposal| batch::OVERHEAD + proposal.envelope.len();
 
-    send_in_batches(queue, limits, size, |proposals| {
+    send_in_batches(queue, limits, size, |mut proposals| {
         let raft = raft.clone();
         let throttle = throttle.clone();
-        let data = Proposals(batch::join(proposals.iter().map(|proposal| &proposal.envelope[..])));
-        let replies: Replies = proposals.into_iter().map(|proposal| proposal.reply).collect();
 
         async move {
-            let written = match tokio::time::timeout(deadline, write(&raft, &throttle, data)).await {
+            let written = match tokio::time::timeout(deadline, write(&raft, &throttle, &mut proposals)).await {
                 Ok(written) => written,
                 Err(_) => Err(unknown_outcome("no quorum of servers confirmed the write in time")),
             };
-            respond(replies, written);
+            respond(proposals, written);
         }
     })
     .await;
@@ -70,19 +75,28 @@ fn unknown_outcome(reason: &str) -> ProposeError {
     ProposeError::Unavailable(reason.to_owned())
 }
 
-/// Commits and applies one entry.
+/// Commits and applies one entry. Rejects the withdrawn proposals, and leaves the others in `proposals`.
 async fn write(
     raft: &Raft<Types, Applier>,
     throttle: &Throttle,
-    data: Proposals,
+    proposals: &mut Vec<Proposal>,
 ) -> Result<Vec<Vec<u8>>, ProposeError> {
-    throttle.admit(Extent { entries: 1, bytes: data.0.len() as u64 }).await;
+    let bytes: usize = proposals.iter().map(|proposal| batch::OVERHEAD + proposal.envelope.len()).sum();
+    throttle.admit(Extent { entries: 1, bytes: bytes as u64 }).await;
 
     loop {
+        // Entries overtake each other while they wait, so this check must directly precede each attempt.
+        for proposal in proposals.extract_if(.., |proposal| proposal.is_withdrawn()) {
+            // The caller may be gone.
+            let _ = proposal.reply.send(Err(ProposeError::NotLeader(None)));
+        }
+        if proposals.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let data = Proposals(batch::join(proposals.iter().map(|proposal| &proposal.envelope[..])));
         let (responder, outcome) = ProgressResponder::complete_only();
-        raft.client_write_ff(data.clone(), Some(responder))
-            .await
-            .map_err(|error| ProposeError::Fatal(error.to_string()))?;
+        raft.client_write_ff(data, Some(responder)).await.map_err(|error| ProposeError::Fatal(error.to_string()))?;
 
         // The outcome is unknown: followers may have the entry, and the next leader would apply it.
         let outcome: ClientWriteResult<Types> =
@@ -106,10 +120,12 @@ async fn write(
 }
 
 /// Gives each proposal of an entry its own outcome, or all of them the same error.
-fn respond(replies: Replies, written: Result<Vec<Vec<u8>>, ProposeError>) {
+fn respond(proposals: Vec<Proposal>, written: Result<Vec<Vec<u8>>, ProposeError>) {
+    let replies = proposals.into_iter().map(|proposal| proposal.reply);
+
     let error = match written {
         Ok(outcomes) if outcomes.len() == replies.len() => {
-            for (reply, outcome) in replies.into_iter().zip(outcomes) {
+            for (reply, outcome) in replies.zip(outcomes) {
                 // The caller may be gone.
                 let _ = reply.send(Ok(outcome));
             }

@@ -7,10 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
-use futures_util::{FutureExt, SinkExt, StreamExt};
+use futures_util::{FutureExt, Sink, SinkExt, StreamExt};
 use lictor_runtime::Stream;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
-use openraft::{Raft, Snapshot};
+use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{Raft, RaftMetrics, Snapshot};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -18,6 +20,7 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::codec;
 use super::data_directory::DataDirectory;
+use super::kinship::{self, Listing, Sender};
 use super::log::{Extent, Log};
 use super::network::Links;
 use super::settings::Drive;
@@ -52,6 +55,7 @@ pub enum ServeError {
 /// Handles Raft requests from other servers.
 pub(super) struct Service {
     pub raft: Raft<Types, Applier>,
+    pub metrics: WatchReceiverOf<Types, RaftMetrics<Types>>,
     pub directory: Arc<DataDirectory>,
     pub log: Log,
     pub throttle: Throttle,
@@ -85,6 +89,15 @@ fn failed(why: impl ToString) -> Reply {
     Reply::Failed(why.to_string())
 }
 
+/// Sends the peer the reason for which its stream closes.
+async fn reject(sink: &mut (impl Sink<Bytes> + Unpin), why: String) -> ServeError {
+    let rejection = codec::encode(&Reply::Refused(why.clone()));
+
+    // Best effort: the peer may be gone.
+    let _ = timeout(REPLY_DEADLINE, sink.send(Bytes::from(rejection))).await;
+    ServeError::Refused(why)
+}
+
 impl Service {
     /// Serves one stream until the peer closes it.
     pub(super) async fn serve(self: &Arc<Self>, stream: Stream) -> Result<(), ServeError> {
@@ -93,12 +106,11 @@ impl Service {
         let mut sink = FramedWrite::new(write, wire::framing());
         let hello = timeout(HELLO_DEADLINE, source.next()).await.map_err(|_| ServeError::TooSlow("send its hello"))?;
         let Some(hello) = hello.transpose()? else { return Ok(()) };
-        if let Err(why) = self.greet(&hello) {
-            let rejection = codec::encode(&Reply::Refused(why.clone()));
-            // Best effort: the peer may be gone.
-            let _ = timeout(REPLY_DEADLINE, sink.send(Bytes::from(rejection))).await;
-            return Err(ServeError::Refused(why));
-        }
+        let sender = match self.greet(&hello) {
+            Ok(sender) => sender,
+            Err(why) => return Err(reject(&mut sink, why).await),
+        };
+
         let mut receiving = None;
         let mut replies: FuturesOrdered<BoxFuture<'static, Reply>> = FuturesOrdered::new();
         loop {
@@ -110,13 +122,17 @@ impl Service {
                 }
                 frame = source.next(), if replies.len() < PIPELINE => {
                     let Some(frame) = frame.transpose()? else { return Ok(()) };
+                    // This server may have joined or founded a cluster since the hello.
+                    if let Err(why) = self.check_kinship(&sender) {
+                        return Err(reject(&mut sink, why).await);
+                    }
                     replies.push_back(self.respond(frame.freeze(), &mut receiving).await?);
                 }
             }
         }
     }
 
-    fn greet(&self, frame: &[u8]) -> Result<(), String> {
+    fn greet(&self, frame: &[u8]) -> Result<Sender, String> {
         let hello = codec::decode::<Request<'_>>("hello", frame).map_err(|error| error.to_string())?;
         let Request::Hello { version, from, to, cluster } = hello else {
             return Err("the first message is not a hello".to_owned());
@@ -131,12 +147,17 @@ impl Service {
         if to != own {
             return Err(format!("{from} means server {to}, but this is server {own}"));
         }
-        match (cluster, self.directory.cluster_id()) {
-            (Some(theirs), Some(ours)) if theirs != ours => {
-                Err(format!("{from} is of cluster {theirs}, but this server is of cluster {ours}"))
-            }
-            _ => Ok(()),
-        }
+
+        let sender = Sender { id: from, cluster_id: cluster };
+        self.check_kinship(&sender)?;
+        Ok(sender)
+    }
+
+    fn check_kinship(&self, sender: &Sender) -> Result<(), String> {
+        let own = self.directory.server_id();
+        let listing = Listing::new(self.metrics.borrow_watched().membership_config.membership(), own, sender.id);
+
+        kinship::check(&self.directory, sender, listing)
     }
 
     /// Starts handling one request. Changes to `receiving` complete before this returns.

@@ -443,9 +443,9 @@ async fn only_servers_addressing_this_server_are_served() {
 }
 
 /// Sends a hello and returns the server's result.
-async fn greet(node: &Node, to: ServerId, version: u32) -> Result<(), ServeError> {
+async fn greet(node: &Node, to: ServerId, version: u32, cluster: Option<&str>) -> Result<(), ServeError> {
     let (near, far) = tokio::io::duplex(1024);
-    let hello = Request::Hello { version, from: [5; 16].into(), to: to.0.into(), cluster: Some("other".to_owned()) };
+    let hello = Request::Hello { version, from: [5; 16].into(), to: to.0.into(), cluster: cluster.map(str::to_owned) };
     let mut sink = FramedWrite::new(near, wire::framing());
     sink.send(Bytes::from(codec::encode(&hello))).await.unwrap();
     drop(sink);
@@ -455,11 +455,17 @@ async fn greet(node: &Node, to: ServerId, version: u32) -> Result<(), ServeError
 #[tokio::test(start_paused = true)]
 async fn a_stream_for_another_server_version_or_cluster_is_refused() {
     let (_network, nodes) = three(settings()).await;
-    greet(&nodes[0], nodes[0].id, wire::VERSION).await.unwrap();
-    assert!(matches!(greet(&nodes[0], nodes[1].id, wire::VERSION).await, Err(ServeError::Refused(_))));
-    assert!(matches!(greet(&nodes[0], nodes[0].id, wire::VERSION + 1).await, Err(ServeError::Refused(_))));
+    let is_refused = async |to: &Node, version, cluster| {
+        matches!(greet(&nodes[0], to.id, version, cluster).await, Err(ServeError::Refused(_)))
+    };
+    assert!(is_refused(&nodes[0], wire::VERSION, Some("ours")).await, "this server has no cluster ID yet");
+
     nodes[0].directory.set_cluster_id("ours").unwrap();
-    assert!(matches!(greet(&nodes[0], nodes[0].id, wire::VERSION).await, Err(ServeError::Refused(_))));
+    greet(&nodes[0], nodes[0].id, wire::VERSION, Some("ours")).await.unwrap();
+    assert!(is_refused(&nodes[1], wire::VERSION, Some("ours")).await);
+    assert!(is_refused(&nodes[0], wire::VERSION + 1, Some("ours")).await);
+    assert!(is_refused(&nodes[0], wire::VERSION, Some("other")).await);
+    assert!(is_refused(&nodes[0], wire::VERSION, None).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,122 @@
+//! The first of three servers returns with an empty data directory. The other two keep their cluster and its data.
+
+use std::path::Path;
+use std::time::Duration;
+
+use lictor_tests::process::{START_LIMIT, next_address};
+use lictor_tests::{Agent, eventually};
+use serde_json::Value;
+
+use crate::{call, server, succeed};
+
+/// Timeout for a server to become a voter.
+const VOTE_LIMIT: Duration = Duration::from_secs(60);
+/// A server without a leader contacts its peers every two seconds, and waits two more for a stalled one.
+const LEADERLESS_FOR: Duration = Duration::from_secs(9);
+const QUICK: &str = "-hcl=autopilot { server_stabilization_time = \"1s\" last_contact_threshold = \"1s\" }";
+const NODE_ID: &str = "-node-id=40e4a748-2192-461a-8510-9bf59fe950b5";
+
+fn start(directory: &Path, name: &str, address: &str, flags: &[&str]) -> Agent {
+    let flags: Vec<String> = flags.iter().chain(&[QUICK]).map(|flag| (*flag).to_owned()).collect();
+
+    let mut agent = server(directory, name, address, &flags);
+    agent.start();
+    agent
+}
+
+/// Waits until `agent` reports three voters, among them the current ID of `first`.
+async fn until_three_vote(agent: &Agent, first: &Agent) {
+    eventually("three voters", VOTE_LIMIT, || async {
+        let (own, _) =
+            first.client().get_json::<Value>("/v1/agent/self", &[]).await.map_err(|error| error.to_string())?;
+        let raft = agent.client().get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+        let (raft, _) = raft.map_err(|error| error.to_string())?;
+
+        let voters =
+            Vec::from_iter(raft["Servers"].as_array().into_iter().flatten().filter(|peer| peer["Voter"] == true));
+        let has_first = voters.iter().any(|voter| voter["ID"] == own["Config"]["NodeID"]);
+        if voters.len() == 3 && has_first { Ok(()) } else { Err(raft.to_string()) }
+    })
+    .await;
+}
+
+/// Starts the first server with `founding`, and the others with its address. `mode` goes to all of them.
+async fn three_servers(directory: &Path, mode: &[&str], founding: &[&str]) -> [Agent; 3] {
+    let first = start(directory, "s1", &next_address(), &[mode, founding].concat());
+    let join = format!("-retry-join={}", first.address);
+    let [second, third] = ["s2", "s3"].map(|name| start(directory, name, &next_address(), &[mode, &[&join]].concat()));
+
+    until_three_vote(&second, &first).await;
+    until_three_vote(&third, &first).await;
+    succeed(&second, "PUT /v1/kv/before", "1").await;
+    [first, second, third]
+}
+
+fn empty(directory: &Path, agent: &mut Agent) {
+    agent.kill();
+    std::fs::remove_dir_all(directory.join(&agent.name)).expect("its data directory");
+}
+
+async fn majority_outlasts_a_second_bootstrap(mode: &[&str], founding: &[&str]) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let home = directory.path();
+    let [mut first, mut second, mut third] = three_servers(home, mode, founding).await;
+
+    // The stalled server stands for a load under which an election takes seconds.
+    third.pause(true);
+    empty(home, &mut first);
+    first.start();
+    eventually("the emptied server leads a new cluster", START_LIMIT, || first.leader()).await;
+
+    // The second server still takes the first one's address for that of its leader.
+    let write = call(&second, "PUT /v1/kv/meanwhile", "2");
+    let (write, ()) = tokio::join!(write, tokio::time::sleep(LEADERLESS_FOR));
+    assert_ne!(write.status, 200, "a write was acknowledged without a quorum");
+    assert_eq!(call(&first, "GET /v1/kv/meanwhile", "").await.status, 404, "the write went to the new cluster");
+    third.pause(false);
+
+    for agent in [&mut second, &mut third] {
+        assert_eq!(agent.ended(), None, "{} has exited", agent.name);
+        let client = agent.client();
+        eventually("the majority writes", START_LIMIT, || client.put_bytes("/v1/kv/after", &[], "3".into())).await;
+        assert_eq!(succeed(agent, "GET /v1/kv/before?raw&consistent", "").await, "1");
+        assert!(!home.join(&agent.name).join("raft.damaged-1").exists(), "{} has quarantined its data", agent.name);
+    }
+    let warning = format!("but the server at {}:8300 belongs to the cluster", first.address);
+    assert!(second.log().contains(&warning), "the stranger is not reported");
+
+    // The fix that the message names.
+    empty(home, &mut first);
+    let join = format!("-retry-join={}", second.address);
+    let first = start(home, "s1", &first.address, &[mode, &[&join]].concat());
+    until_three_vote(&third, &first).await;
+    assert_eq!(succeed(&first, "GET /v1/kv/before?raw", "").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn insecure_majority_outlasts_an_emptied_server_with_bootstrap() {
+    majority_outlasts_a_second_bootstrap(&["-insecure"], &["-bootstrap"]).await;
+}
+
+/// Servers on loopback share a CA and a seal key outside their data directories, as those of the secure mode do.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn secure_majority_outlasts_an_emptied_server_with_bootstrap_expect_1_and_its_old_id() {
+    majority_outlasts_a_second_bootstrap(&[], &["-bootstrap-expect=1", NODE_ID]).await;
+}
+
+/// The operator gives servers the addresses of all, and `bootstrap_expect = 0` once they have had a leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn emptied_server_with_the_addresses_of_the_others_joins_whatever_it_expects() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let home = directory.path();
+    let [mut first, second, third] = three_servers(home, &[], &["-bootstrap"]).await;
+    let addresses = [&first, &second, &third].map(|agent| format!("-server-address={}:8300", agent.address));
+
+    for expect in ["-bootstrap-expect=0", "-bootstrap-expect=1", "-bootstrap-expect=3"] {
+        empty(home, &mut first);
+        first = start(home, "s1", &first.address, &[expect, &addresses[0], &addresses[1], &addresses[2]]);
+
+        until_three_vote(&second, &first).await;
+        assert_eq!(succeed(&first, "GET /v1/kv/before?raw", "").await, "1", "{expect}");
+    }
+}
