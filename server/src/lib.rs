@@ -26,6 +26,7 @@ mod cluster;
 mod compat;
 pub mod core;
 pub mod datacenter;
+mod epoch;
 mod events;
 mod features;
 pub mod fsm;

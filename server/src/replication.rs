@@ -232,18 +232,12 @@ pub(crate) async fn run(datacenter: &ServerDatacenter) {
 
 async fn follow(datacenter: &ServerDatacenter, part: Part) {
     let (mut seen, mut failures) = (Index(0), 0);
-    // A restore wakes every watch, including this one, which rarely fires otherwise.
-    let mut restored = datacenter.published.watches().register(&Query::CaRoots);
     loop {
         let wait = if failures == 0 { WAIT } else { RETRY.after(failures, &*datacenter.rng) };
         // Reset the index, so that everything is replicated as soon as an unreachable primary returns.
         let before = std::mem::take(&mut seen);
         let copied = async {
-            seen = tokio::select! {
-                index = datacenter.changed_at_primary(part, before, wait) => index?,
-                // A restore may have brought back old rows, such as revoked tokens or an old mesh CA.
-                () = restored.changed() => before,
-            };
+            seen = datacenter.changed_at_primary(part, before, wait).await?;
             datacenter.copy(part).await
         };
         match copied.await {

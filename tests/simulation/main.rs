@@ -30,6 +30,7 @@ mod reach;
 mod read_your_writes;
 mod regressions;
 mod relay;
+mod restores;
 mod run;
 mod servers;
 mod slow_machines;

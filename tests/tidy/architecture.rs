@@ -31,7 +31,7 @@ fn only_the_operator_uses_kube() {
 fn only_the_datacenter_proposes() {
     must_be_absent(
         &["server", "crates", "sidecar"],
-        &["consensus.propose("],
+        &["consensus.propose(", "consensus.propose_unless("],
         &["server/src/datacenter/writer.rs"],
         "only RaftWriter proposes to raft, after authorization",
     );

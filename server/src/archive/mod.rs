@@ -33,7 +33,7 @@ use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Operation, Report};
 use lictor_types::{ApiError, Credential, Requirement, Resource, Timestamp};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
@@ -66,10 +66,6 @@ pub struct Archives {
     spool: PathBuf,
     /// The spool file for a converted Consul snapshot.
     carried: PathBuf,
-    /// Notified when a restore has, or may have, replaced the state.
-    pub(crate) restored: Notify,
-    /// Held for the commit of a restore, and by [`Self::defer_restores`].
-    commit: tokio::sync::Mutex<()>,
     cluster: Arc<Cluster>,
     permissions: Arc<Permissions>,
     writer: Arc<RaftWriter>,
@@ -101,8 +97,6 @@ impl Archives {
             fs: directory.fs(),
             spool,
             carried,
-            restored: Notify::new(),
-            commit: tokio::sync::Mutex::default(),
             cluster: Arc::clone(cluster),
             permissions: Arc::clone(permissions),
             writer: Arc::clone(writer),
@@ -113,12 +107,6 @@ impl Archives {
             clock: Arc::clone(&shared.clock),
             settings: Arc::clone(&shared.settings),
         }
-    }
-
-    /// Keeps restores from committing until the guard is dropped, so that a write that was derived from the old state
-    /// does not change the restored one.
-    pub(crate) async fn defer_restores(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.commit.lock().await
     }
 
     fn now(&self) -> Timestamp {

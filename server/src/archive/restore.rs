@@ -15,11 +15,12 @@ use lictor_types::command::Effect;
 use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, Command, Index, Report};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::consul::{self, Carried, Tally};
 use super::container::{self, ArchiveError, Meta, Origin};
 use super::{Archives, IDLE_MAX, too_many};
+use crate::leader::RETRY_INTERVAL;
 
 /// Bytes of the largest archive.
 const ARCHIVE_BYTES_MAX: u64 = 16 * 1024 * 1024 * 1024;
@@ -29,8 +30,6 @@ const LOG_PART_BYTES: usize = 512 * 1024;
 const PREFETCHED_PARTS: usize = 2;
 /// How long a finish request waits before the client has to poll again.
 const FINISH_WAIT: Duration = Duration::from_secs(2);
-/// How long a commit can be deferred. A restore may be the repair, so it then goes ahead.
-const DEFERRED_MAX: Duration = Duration::from_secs(30);
 /// The error suffix for a restore that failed before its commit.
 const UNCHANGED: &str = "nothing was changed";
 
@@ -258,7 +257,8 @@ impl Archives {
         carried.await.map_err(io::Error::other)?
     }
 
-    async fn restore(&self, job: &Job) -> Result<Restored, ApiError> {
+    /// Verifies the archive and writes its parts. Returns their commit, and the notes for the user.
+    async fn stage(&self, job: &Job) -> Result<(RestoreCommit, Vec<String>), ApiError> {
         let refused = |error: ArchiveError| ApiError::failed(error.to_string());
         let carried = match self.verify(&job.file).await {
             Err(ArchiveError::OfConsul) => Some(self.carry_over(job).await.map_err(refused)?),
@@ -270,12 +270,11 @@ impl Archives {
             self.verify(&spool.file).await.map_err(refused)?;
             (file, notes) = (&spool.file, tally.lines());
         }
-        let index = self.replace_state(job.id, Arc::clone(file)).await?;
-        Ok(Restored { index, notes })
+        Ok((self.write_parts(job.id, Arc::clone(file)).await?, notes))
     }
 
     /// Writes a verified Lictor archive through the Raft log.
-    async fn replace_state(&self, id: TransferId, file: Arc<dyn File>) -> Result<Index, ApiError> {
+    async fn write_parts(&self, id: TransferId, file: Arc<dyn File>) -> Result<RestoreCommit, ApiError> {
         let (to, mut parts) = mpsc::channel(PREFETCHED_PARTS);
         let reading = tokio::task::spawn_blocking(move || {
             container::read(Spooled { file, at: 0 }, |_, part| {
@@ -301,8 +300,12 @@ impl Archives {
             Err(error) => return Err(ApiError::failed(format!("the snapshot could not be read: {error}"))),
         }
 
-        let _exclusive = timeout(DEFERRED_MAX, self.commit.lock()).await;
-        let commit = Command::RestoreCommit(RestoreCommit { id, parts: sequence });
+        Ok(RestoreCommit { id, parts: sequence })
+    }
+
+    /// Replaces the state with the staged parts. The epoch must have ended.
+    async fn commit(&self, commit: RestoreCommit) -> Result<Index, ApiError> {
+        let commit = Command::RestoreCommit(commit);
         let outcome = self.writer.write_as(LeaderTask::Restore, commit).await.map_err(|error| {
             let unknown = error.kind == ErrorKind::Uncertain;
             let what = if unknown { "it may or may not have taken effect, but never in part" } else { UNCHANGED };
@@ -313,28 +316,65 @@ impl Archives {
             _ => Ok(outcome.index),
         }
     }
+
+    /// Runs a job, and reports its result.
+    async fn restore(&self, job: &Job) {
+        let (commit, notes) = match self.stage(job).await {
+            Ok(staged) => staged,
+            Err(error) => {
+                // Staged parts use memory on every server. If the abort finds no leader, they expire by age.
+                self.abort(job.id).await;
+                return job.report(Err(error));
+            }
+        };
+
+        let interlude = self.writer.epochs.end();
+        let error = match self.commit(commit).await {
+            Ok(index) => {
+                drop(interlude);
+                return job.report(Ok(Restored { index, notes }));
+            }
+            Err(error) => error,
+        };
+        job.report(Err(error));
+
+        // A commit that timed out can be applied until its abort is. The next leader applies either before its tasks start.
+        while !self.abort(job.id).await && self.consensus.is_leader() {
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Discards the staged parts. Returns whether that was applied.
+    async fn abort(&self, id: TransferId) -> bool {
+        let aborted = self.writer.write_as(LeaderTask::Restore, Command::RestoreAbort(id)).await;
+
+        if let Err(error) = &aborted {
+            tracing::debug!(%error, "failed to abort the restore");
+        }
+        aborted.is_ok()
+    }
+}
+
+impl Job {
+    fn report(&self, result: Result<Restored, ApiError>) {
+        match &result {
+            Ok(Restored { index, notes }) => {
+                tracing::info!(%index, "a snapshot was restored");
+                for line in notes {
+                    tracing::info!("{line}");
+                }
+            }
+            Err(error) => tracing::warn!(%error, "snapshot restore failed"),
+        }
+
+        self.done.send_replace(Some(result));
+    }
 }
 
 /// Runs restore jobs one at a time.
 pub(crate) async fn run(archives: Arc<Archives>, mut jobs: mpsc::Receiver<Job>) {
     while let Some(job) = jobs.recv().await {
-        let restored = crate::history::acting_for(job.author.clone(), archives.restore(&job)).await;
-        match &restored {
-            Ok(Restored { index, notes }) => {
-                tracing::info!(%index, "a snapshot was restored");
-                notes.iter().for_each(|line| tracing::info!("{line}"));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "snapshot restore failed");
-                // Staged parts use memory on every server. If the abort finds no leader, they expire by age.
-                if let Err(error) = archives.writer.write_as(LeaderTask::Restore, Command::RestoreAbort(job.id)).await {
-                    tracing::debug!(%error, "failed to abort the restore; its staged parts will expire");
-                }
-            }
-        }
-        // A restore that timed out may still have been committed.
-        archives.restored.notify_one();
-        job.done.send_replace(Some(restored));
+        crate::history::acting_for(job.author.clone(), archives.restore(&job)).await;
     }
 }
 
@@ -344,8 +384,8 @@ mod tests {
 
     use lictor_runtime::fs::MemoryFs;
 
-    use lictor_types::NodeName;
     use lictor_types::check::SERF_HEALTH;
+    use lictor_types::{Credential, NodeName};
     use serde_json::{from_value, json};
 
     use super::*;
@@ -384,10 +424,14 @@ mod tests {
                 }
                 std::future::pending::<Infallible>().await
             };
+            let (done, progress) = watch::channel(None);
+            let author = datacenter.history.caller(&Credential::anonymous());
+            let job = Job { id: [round; 16], author, file: Arc::clone(&file), done };
             tokio::select! {
-                restored = datacenter.archives.replace_state([round; 16], Arc::clone(&file)) => restored.unwrap(),
+                () = datacenter.archives.restore(&job) => {}
                 never = leave => match never {},
             };
+            progress.borrow().clone().expect("a result").unwrap();
 
             tokio::time::sleep(Duration::from_secs(1)).await;
             let store = datacenter.published.load();

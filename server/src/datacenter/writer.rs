@@ -11,6 +11,7 @@ use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, Command, Envelope, Outcome, RequestId, Timestamp, encoding};
 use tokio::time::Instant;
 
+use crate::epoch::{Epoch, Epochs};
 use crate::features::{Features, RELEASED_WRITE_BYTES};
 use crate::history::History;
 use crate::metrics::ServerMetrics;
@@ -20,6 +21,7 @@ use crate::shared::Shared;
 
 /// Stamps each command with its time and its author, and proposes it.
 pub(crate) struct RaftWriter {
+    pub(crate) epochs: Epochs,
     request_ids: RequestIds,
     time: Arc<MonotonicTime>,
     history: Arc<History>,
@@ -38,6 +40,7 @@ impl RaftWriter {
         time: Arc<MonotonicTime>,
     ) -> Self {
         Self {
+            epochs: Epochs::default(),
             request_ids: RequestIds::default(),
             time,
             history: Arc::clone(history),
@@ -76,6 +79,7 @@ impl RaftWriter {
         let begin = Instant::now();
         let latency_sample = self.server_metrics.sample_of(command.get());
 
+        let epoch = self.epoch_for(command.task());
         let author = self.history.author_of(&command);
         let envelope = self.envelope(request_id, command.into_inner(), leader_time);
         let encoded = match author {
@@ -88,7 +92,7 @@ impl RaftWriter {
             Box::pin(self.features.admit_large_write(encoded.len())).await?;
         }
 
-        let outcome = self.consensus.propose(encoded).await.map_err(refuse_proposal)?;
+        let outcome = self.commit(epoch, encoded).await?;
         self.server_metrics.committed(latency_sample, begin.elapsed());
 
         decode_outcome(&outcome)
@@ -103,6 +107,7 @@ impl RaftWriter {
         let begin = Instant::now();
 
         let leader_time = self.leader_time();
+        let epoch = self.epoch_for(change.task());
         let author = self.history.author_of(&change);
         let mut envelope = ExtendedEnvelope::new(change.into_inner(), leader_time, self.now());
         envelope.request_id = request_id;
@@ -111,12 +116,30 @@ impl RaftWriter {
             None => encoding::encode(&envelope),
         };
 
-        let outcome = self.consensus.propose(encoded).await.map_err(refuse_proposal)?;
+        let outcome = self.commit(epoch, encoded).await?;
         self.server_metrics.committed(None, begin.elapsed());
 
         match decode_outcome(&outcome)?.effect {
             Effect::Refused(error) => Err(error),
             effect => Ok(effect == Effect::Applied),
+        }
+    }
+
+    /// The epoch to which a write of `task` belongs, if a restore would make that write outdated.
+    fn epoch_for(&self, task: Option<LeaderTask>) -> Option<Epoch> {
+        match task? {
+            // A restore runs between two epochs, and it preserves the removed servers.
+            LeaderTask::Restore | LeaderTask::Membership => None,
+            _ => Some(self.epochs.of_caller()),
+        }
+    }
+
+    async fn commit(&self, epoch: Option<Epoch>, encoded: Vec<u8>) -> Result<Vec<u8>, ApiError> {
+        match self.consensus.propose_unless(epoch.clone(), encoded).await {
+            Err(ProposeError::NotLeader(_)) if epoch.is_some_and(|epoch| epoch.is_cancelled()) => {
+                Err(ApiError::new(ErrorKind::Unavailable, "a snapshot is being restored; try again"))
+            }
+            outcome => outcome.map_err(refuse_proposal),
         }
     }
 

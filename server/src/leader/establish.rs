@@ -40,17 +40,16 @@ impl Default for Founding {
     }
 }
 
-/// Retries until the initial state exists, and runs again after a reload or a snapshot restore.
+/// Retries until the initial state exists, and runs again after a reload.
 pub(crate) async fn run(datacenter: &ServerDatacenter, founding: &Founding) {
     let mut desired = founding.config_entries.clone();
     loop {
         let entries = desired.borrow_and_update().clone();
         match establish(datacenter, founding, &entries).await {
             Ok(()) => {
-                // A restored snapshot may lack parts of the initial state.
-                tokio::select! {
-                    Ok(()) = desired.changed() => {}
-                    () = datacenter.archives.restored.notified() => {}
+                // Without a sender, no reload can follow.
+                if desired.changed().await.is_err() {
+                    return;
                 }
             }
             Err(error) => {

@@ -139,15 +139,26 @@ impl MemberTable {
         }
     }
 
+    /// Brings the table in line with a current `store`, before the reconciler starts.
+    pub(crate) fn begin_epoch(&self, store: &Store, is_restored: bool) {
+        if !is_restored {
+            self.start(store);
+        }
+        self.learn(store, is_restored);
+    }
+
     /// Adds the unknown members of a restored catalog. They get the usual time to send a keepalive before they fail.
     /// After a restore, a node of the snapshot has no claim to the name of an agent that is alive here.
     fn learn(&self, store: &Store, is_restored: bool) {
         let (now, cataloged) = (Instant::now(), catalog::members(store));
         let mut members = self.members.lock();
         if is_restored {
-            // What only the replaced catalog had would be written over the restored nodes.
+            // What only the replaced catalog had, and each earlier failure or leave, would change the restored nodes.
             let gossiped = self.gossiped.lock();
-            members.retain(|tracked| tracked.by_itself || gossiped.contains_key(&tracked.member.name));
+            members.retain(|tracked| {
+                let is_present = tracked.by_itself || gossiped.contains_key(&tracked.member.name);
+                is_present && tracked.member.status == MemberStatus::Alive
+            });
         }
 
         // The catalog may lack any of them.

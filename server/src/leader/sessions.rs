@@ -50,8 +50,6 @@ struct Timers {
     seen: Index,
     /// The time of the last full scan.
     looked: Option<Instant>,
-    /// The index of the last restore seen. Restored sessions may be older than `seen`.
-    restored: Index,
 }
 
 /// How long an unrenewed session lives. The guarantee is between one and two TTLs; a tenth of a TTL is left for the
@@ -76,10 +74,9 @@ impl Timers {
 
     /// Gives every session a timer that has none.
     fn follow(&mut self, store: &Store, now: Instant) {
-        let is_full = self.restored != store.restored_at()
-            || self.looked.is_none_or(|looked| now.duration_since(looked) >= FULL_SCAN_INTERVAL);
+        let is_full = self.looked.is_none_or(|looked| now.duration_since(looked) >= FULL_SCAN_INTERVAL);
         if is_full {
-            (self.looked, self.restored) = (Some(now), store.restored_at());
+            self.looked = Some(now);
             self.seen = Index(0);
             let over: Vec<String> = self.deadlines.keys().filter(|id| store.session(id).is_none()).cloned().collect();
             over.iter().for_each(|id| self.stop(id));
@@ -117,7 +114,7 @@ impl Timers {
 }
 
 impl SessionTimers {
-    /// Starts a full timer for every session on becoming leader.
+    /// Starts a full timer for every session on becoming leader, and after a restore.
     pub(crate) fn start(&self, store: &Store) {
         let mut timers = self.timers.lock();
         if !Bug::TimersNotReset.is_injected() {
@@ -335,15 +332,18 @@ mod tests {
     #[test]
     fn restored_sessions_get_timers_immediately() {
         let mut fixture = TimedStore::new();
+        let timers = SessionTimers::default();
         fixture.make("old");
         let bytes = fixture.store.for_archive().snapshot();
         fixture.apply(Command::SessionDestroy(SessionDestroy { id: "old".into(), authorized_node: None }));
         fixture.make("younger");
-        assert!(fixture.due(0.0).is_empty());
+        timers.start(&fixture.store);
+
         let id = [1; 16];
         fixture.apply(Command::RestorePart(RestorePart { id, sequence: 0, bytes, continues: false }));
         fixture.apply(Command::RestoreCommit(RestoreCommit { id, parts: 1 }));
-        assert!(fixture.due(1.0).is_empty());
-        assert_eq!(fixture.timers.deadlines.keys().collect::<Vec<_>>(), ["old"]);
+        timers.start(&fixture.store);
+
+        assert_eq!(timers.timers.lock().deadlines.keys().collect::<Vec<_>>(), ["old"]);
     }
 }

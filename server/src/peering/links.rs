@@ -16,6 +16,7 @@ use super::commands::close;
 use super::grpc::{Call, Status};
 use super::throttle::Throttle;
 use super::{IntentionReplication, Peerings, dial, stream};
+use crate::epoch;
 
 const REDIAL: Backoff = Backoff { shortest: Duration::from_millis(100), longest: Duration::from_secs(10) };
 /// Attempts without backoff while only followers respond, as they do behind one load balancer.
@@ -54,7 +55,8 @@ impl Drop for Leading<'_> {
     }
 }
 
-/// Runs a link for each peering until it is cancelled.
+/// Runs a link for each peering until it is cancelled. A restore cancels it too, and the new streams repair the older
+/// imports: on an open stream, the peer sends only changes.
 pub(crate) async fn run(peerings: Arc<Peerings>, intentions: Arc<dyn IntentionReplication>, tasks: Tasks) {
     let _leading = Leading(&peerings);
     let mut watch = peerings.published.watch_peerings(None);
@@ -129,7 +131,7 @@ impl Link {
         });
         let running = Arc::clone(&link);
         let peerings = Arc::clone(peerings);
-        link.tasks.spawn(async move {
+        link.tasks.spawn(epoch::within(peerings.writer.epochs.of_caller(), async move {
             tokio::select! {
                 () = running.serve_until_deleted(&peerings) => {}
                 never = running.record_state(&peerings) => match never {},
@@ -137,7 +139,7 @@ impl Link {
             while peerings.edit(&running.peering, Edit::Remove).await.is_err() {
                 sleep(STATE_INTERVAL).await;
             }
-        });
+        }));
         link
     }
 
@@ -257,7 +259,6 @@ impl Link {
 
     async fn record_state(&self, peerings: &Peerings) -> Infallible {
         let mut observed = self.observed.subscribe();
-        // A restore can change the stored state too.
         let mut stored = peerings.published.watch_peerings(Some(&self.peering.name));
         loop {
             sleep(STATE_INTERVAL).await;

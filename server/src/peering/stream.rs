@@ -68,23 +68,10 @@ pub(super) async fn run(peerings: &Peerings, link: &Link, mut call: Call) -> Res
         result = stream.read(&mut call.receiver) => result,
         Err(status) = writing => Err(status),
         () = async { link.deleted(peerings).await; sleep(LINGER).await } => Ok(()),
-        () = restored(peerings, link) => {
-            Err(Status::unavailable("a snapshot was restored, so the stream begins again"))
-        }
     };
     call.sender.finish(result.as_ref().err());
     let is_deleted = peerings.by_name(&link.peering.name).is_none_or(|stored| stored.state.is_closed());
     if is_deleted { Ok(()) } else { result }
-}
-
-/// Completes after a restore. The peer sends only changes, which would never repair the older imports.
-async fn restored(peerings: &Peerings, link: &Link) {
-    let restored_at = || peerings.published.look(|store| store.restored_at());
-    let mut watch = peerings.published.watch_peerings(Some(&link.peering.name));
-    let before = restored_at();
-    while restored_at() == before {
-        watch.changed().await;
-    }
 }
 
 impl OpenStream<'_> {

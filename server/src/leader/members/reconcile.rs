@@ -3,9 +3,8 @@
 //! A pass handles the members that have changed. A review, twice a second, also detects timeouts and sweeps over a fixed
 //! number of the other members, which finds the nodes that others have written.
 //!
-//! Invariants
+//! Invariant
 //! - A failed member is updated only if it is still in the catalog, so an explicit deregistration is not undone.
-//! - A restore waits for a pass, within a limit, because that would write the old members over the restored nodes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -27,7 +26,7 @@ use super::returns::{Return, has_outdated_checks};
 use super::silence::LeaderState;
 use crate::cluster::LEADER_SILENT_AFTER;
 use crate::datacenter::ServerDatacenter;
-use crate::leader::{RETRY_INTERVAL, catalog};
+use crate::leader::catalog;
 
 /// A failed node that is a pod is forgotten after this long.
 const POD_FORGOTTEN_AFTER: Duration = Duration::from_secs(10 * 60);
@@ -80,12 +79,8 @@ struct Progress {
 
 /// Keeps the catalog's nodes in sync with the members while this server is the leader.
 pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
-    // The previous leader's last entries may not be applied yet, and may add or fail members.
-    while datacenter.cluster.fresh().await.is_err() {
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
-    let (table, mut progress, mut learnt_at) = (&datacenter.members, Progress::default(), None);
-    table.start(&datacenter.published.load());
+    let table = &datacenter.members;
+    let mut progress = Progress::default();
     // When the next review may run, and when it must.
     let (mut earliest, mut latest) = (Instant::now(), Instant::now());
     loop {
@@ -93,14 +88,7 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
         if progress.settled.len() > SETTLED_SPARE + 2 * table.count() {
             progress.settled.clear();
         }
-        let pass = datacenter.archives.defer_restores().await;
         let store = datacenter.published.load();
-        if learnt_at != Some(store.restored_at()) {
-            table.learn(&store, learnt_at.is_some());
-            learnt_at = Some(store.restored_at());
-            // The snapshot may have another node of the same name at the same index: clusters all start alike.
-            progress.settled.clear();
-        }
         let begun = Instant::now();
         let is_review = begun >= latest || begun >= earliest && table.needs_review.swap(false, Ordering::Relaxed);
         if is_review {
@@ -129,7 +117,6 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
         drop(store);
         end_sessions(datacenter, ending).await;
         progress.write(datacenter, members).await;
-        drop(pass);
 
         tokio::time::sleep(RECONCILE_DELAY).await;
         let next = if table.needs_review.load(Ordering::Relaxed) { earliest } else { latest };
@@ -456,6 +443,7 @@ mod tests {
         datacenter.writer.carry_out(LeaderTask::Reconcile, registration).await.unwrap();
         let health = || catalog::serf_health(&datacenter.published.load(), &name);
         assert_eq!(health(), Some(CheckStatus::Passing));
+        datacenter.members.begin_epoch(&datacenter.published.load(), false);
         let _for_ever = timeout(FAILED_AFTER * 2, reconcile(datacenter)).await;
         assert_eq!(health(), Some(CheckStatus::Critical));
     }
@@ -528,9 +516,11 @@ mod tests {
         }
         assert_eq!(saved.index_of_node(&name), index);
         let part = RestorePart { id: [7; 16], sequence: 0, bytes: saved.snapshot(), continues: false };
+        let interlude = datacenter.writer.epochs.end();
         for command in [Command::RestorePart(part), Command::RestoreCommit(RestoreCommit { id: [7; 16], parts: 1 })] {
-            datacenter.writer.carry_out(LeaderTask::Reconcile, command).await.unwrap();
+            datacenter.writer.carry_out(LeaderTask::Restore, command).await.unwrap();
         }
+        drop(interlude);
         assert!(!is_registered());
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(is_registered());
