@@ -30,4 +30,4 @@ pub(crate) mod response;
 mod send_backlog;
 pub(crate) mod server;
 pub(crate) mod target;
-mod window;
+pub(crate) mod window;

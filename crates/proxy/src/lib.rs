@@ -33,6 +33,8 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use http::window::configure_windows;
 pub use io::workers::Workers;
 pub use plans::{PlanSource, TcpPlans};
 pub use settings::{ProxyDeps, ProxySettings, SettingsError, UnixSockets, UpstreamSpec, name_and_port};

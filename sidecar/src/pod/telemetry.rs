@@ -26,7 +26,7 @@ pub(crate) fn report_traffic(metrics: &Metrics, watcher: &QueryWatcher, tasks: &
     });
 }
 
-/// Follows the tracing settings of `service`, and exports spans while they name a collector.
+/// Follows the proxy settings of `service`: exports spans while they name a collector, and applies those of HTTP/2.
 pub(crate) fn export_spans(
     metrics: &Metrics,
     watcher: &QueryWatcher,
@@ -40,6 +40,7 @@ pub(crate) fn export_spans(
     let (watcher, query) = (watcher.clone(), Query::Completed(Box::new(registration(service))));
     let observe = move |Read { answer, .. }| {
         if let Answer::Completed(proxy) = answer {
+            lictor_proxy::configure_windows(&proxy.proxy.config);
             sender.send_replace(Tracing::of(&proxy.proxy.config));
         }
     };

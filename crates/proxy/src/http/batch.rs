@@ -12,9 +12,8 @@ use std::task::{Context, Poll, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::frame_headers::FrameHeaders;
-use super::http2_body::Arrivals;
-use super::window::SettingsAck;
+use super::frame_headers::{ACK, DATA, END_STREAM, FrameHeaders, PADDED, SETTINGS};
+use super::http2_body::{Arrivals, frame_weight};
 
 /// The most bytes that wait: two TLS records.
 const BATCH_MAX: usize = 32 * 1024;
@@ -23,7 +22,7 @@ const URGENT_MAX: usize = 256 * 1024;
 /// Larger writes are not copied.
 const COPIED_MAX: usize = 8 * 1024;
 /// The frames that no body has taken, after which reading pauses so that new streams get their bodies. h2 would read a
-/// socket's whole backlog first.
+/// socket's whole backlog first. A large frame counts as several.
 const UNCLAIMED_MAX: usize = 1024;
 
 /// A stream whose writes leave when [`Batch::drive`] has polled its connection.
@@ -34,7 +33,10 @@ struct State<S> {
     waiting: Vec<u8>,
     needs_flush: bool,
     received: FrameHeaders,
-    ack: SettingsAck,
+    /// Set from the peer's SETTINGS frame until the next read. h2 reads nothing before it has written its acknowledgement.
+    is_urgent: bool,
+    /// The stream of a padded frame whose first byte, the length of the padding, is still to be read.
+    padded_stream: Option<u32>,
     arrivals: Arrivals,
     /// The frames since the last pause that no body has taken.
     unclaimed: usize,
@@ -49,7 +51,8 @@ impl<S: AsyncWrite + Unpin> Batch<S> {
             waiting: Vec::new(),
             needs_flush: false,
             received,
-            ack: SettingsAck::default(),
+            is_urgent: false,
+            padded_stream: None,
             arrivals,
             unclaimed: 0,
         };
@@ -101,37 +104,48 @@ impl<S: AsyncWrite + Unpin> State<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Batch<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let State { stream, received, ack, arrivals, unclaimed, .. } = &mut *self.0.lock();
-        arrivals.window().set_urgent(false);
-        if ack.is_overdue() && received.is_between_frames() {
-            ack.poll_due(cx);
-        }
-        if ack.read(space) {
-            return Poll::Ready(Ok(()));
-        }
-        if ack.take_applied() {
-            arrivals.reopen_windows();
+impl<S> State<S> {
+    /// Follows the frames in the next `bytes` that h2 reads.
+    fn inspect(&mut self, bytes: &mut [u8]) {
+        let windows = self.arrivals.windows();
+        // Padding uses up a stream's window, but reaches no reader that would open it again.
+        let return_padding = |stream, length: &u8| windows.grant(stream, usize::from(*length) + 1);
+        if let Some(length) = bytes.first()
+            && let Some(stream) = self.padded_stream.take()
+        {
+            return_padding(stream, length);
         }
 
-        *unclaimed = unclaimed.saturating_sub(arrivals.collect());
-        if *unclaimed >= UNCLAIMED_MAX {
-            *unclaimed = 0;
+        self.received.follow(bytes, |frame| {
+            self.unclaimed += frame_weight(frame.length());
+            match frame.kind() {
+                SETTINGS if frame.flags() & ACK != 0 => windows.acknowledge(),
+                SETTINGS => self.is_urgent = true,
+                DATA if frame.flags() & (PADDED | END_STREAM) == PADDED => match frame.rest.first() {
+                    Some(length) => return_padding(frame.stream(), length),
+                    None => self.padded_stream = Some(frame.stream()),
+                },
+                _ => {}
+            }
+        });
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Batch<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let state = &mut *self.0.lock();
+        state.is_urgent = false;
+
+        state.unclaimed = state.unclaimed.saturating_sub(state.arrivals.collect());
+        if state.unclaimed >= UNCLAIMED_MAX {
+            state.unclaimed = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
 
         let before = space.filled().len();
-        if Pin::new(stream).poll_read(cx, space)?.is_pending() {
-            let has_ack = received.is_between_frames() && ack.poll_due(cx) && ack.read(space);
-            return if has_ack { Poll::Ready(Ok(())) } else { Poll::Pending };
-        }
-
-        received.follow(&mut space.filled_mut()[before..], |frame| {
-            *unclaimed += 1;
-            ack.inspect(frame, arrivals.window());
-        });
+        ready!(Pin::new(&mut state.stream).poll_read(cx, space))?;
+        state.inspect(&mut space.filled_mut()[before..]);
         Poll::Ready(Ok(()))
     }
 }
@@ -149,7 +163,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Batch<S> {
         let (mut state, length) = (self.0.lock(), parts.iter().map(|part| part.len()).sum());
         state.needs_flush = true;
 
-        let is_urgent = state.arrivals.window().is_urgent() && state.waiting.len() + length <= URGENT_MAX;
+        let is_urgent = state.is_urgent && state.waiting.len() + length <= URGENT_MAX;
         if !is_urgent && (length > COPIED_MAX || state.waiting.len() + length > BATCH_MAX) {
             ready!(state.poll_drain(cx))?;
             if length > COPIED_MAX {
@@ -187,7 +201,7 @@ mod tests {
     #[tokio::test]
     async fn writes_leave_together_and_in_order_through_a_slow_stream() {
         let (near, mut far) = duplex(100);
-        let (mut writer, batch) = Batch::pair(near, 0, Arrivals::default());
+        let (mut writer, batch) = Batch::pair(near, 0, Arrivals::new(true));
         let pieces = [1, 2, COPIED_MAX, COPIED_MAX + 1, 3, BATCH_MAX, 4].map(|size| vec![size as u8; size]);
         writer.write_all(&pieces[0]).await.unwrap();
         writer.flush().await.unwrap();
@@ -214,7 +228,7 @@ mod tests {
         for length in [1_u8, 200] {
             let frame = [&[0, 0, length, 0, 0, 0, 0, 0, 1][..], &vec![0; length.into()]].concat();
             let sent = [PREFACE, &frame.repeat(TURNS * UNCLAIMED_MAX)].concat();
-            let (mut reader, _) = Batch::pair(std::io::Cursor::new(sent), PREFACE.len(), Arrivals::default());
+            let (mut reader, _) = Batch::pair(std::io::Cursor::new(sent), PREFACE.len(), Arrivals::new(true));
             reader.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
 
             for turn in 0..TURNS {

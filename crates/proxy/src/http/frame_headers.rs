@@ -1,28 +1,34 @@
 //! Finds the frame headers in the bytes of an HTTP/2 connection.
 
-const HEADER: usize = 9;
+pub(super) const HEADER: usize = 9;
 
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 pub(super) const SETTINGS: u8 = 4;
-pub(super) const CONTINUATION: u8 = 9;
+pub(super) const WINDOW_UPDATE: u8 = 8;
 /// A frame type that has no meaning, so receivers ignore it (RFC 9113, section 4.1).
 pub(super) const UNKNOWN: u8 = 0xff;
 
 pub(super) const END_STREAM: u8 = 1;
-pub(super) const END_HEADERS: u8 = 4;
+pub(super) const ACK: u8 = 1;
 pub(super) const PADDED: u8 = 8;
 
 /// The header of a frame that is being read.
 pub(super) struct FrameHeader<'a> {
-    pub(super) bytes: &'a [u8; HEADER],
+    bytes: &'a [u8; HEADER],
     /// Its bytes in the current read.
     part: &'a mut [u8],
     /// What follows it in the current read.
     pub(super) rest: &'a [u8],
 }
 
-impl FrameHeader<'_> {
+impl<'a> FrameHeader<'a> {
+    /// The header with which `bytes` begin, if they hold all of it. It cannot be hidden.
+    pub(super) fn first_in(bytes: &'a [u8]) -> Option<Self> {
+        let (bytes, rest) = bytes.split_first_chunk()?;
+        Some(Self { bytes, part: &mut [], rest })
+    }
+
     pub(super) fn length(&self) -> usize {
         u32::from_be_bytes([0, self.bytes[0], self.bytes[1], self.bytes[2]]) as usize
     }
@@ -62,10 +68,6 @@ impl FrameHeaders {
     /// For a direction whose frames begin after `preface` bytes.
     pub(super) fn after(preface: usize) -> Self {
         Self { skip: preface, ..Self::default() }
-    }
-
-    pub(super) fn is_between_frames(&self) -> bool {
-        self.skip == 0 && self.filled == 0
     }
 
     /// Calls `visit` for each header that ends in the next `bytes`.

@@ -16,14 +16,12 @@ use hyper::header::CONTENT_LENGTH;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::window::{Pace, Window};
+use super::window::{Credit, Windows};
 
 /// Frames below this size are copied together.
 pub(super) const SMALL_FRAME: usize = 4 * 1024;
 /// The size up to which they are joined: HTTP/2's default frame size.
 pub(super) const JOINED_MAX: usize = 16 * 1024;
-/// A body that has yielded less needs no [`Pace`].
-const BULK_BODY: usize = 16 * 1024;
 
 pub(super) struct Http2Body {
     queue: Arc<Mutex<Queue>>,
@@ -35,15 +33,12 @@ pub(super) struct Http2Body {
 }
 
 /// The bodies of one connection for which h2 has frames. The connection's task collects them between two reads.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Arrivals(Arc<Bodies>);
 
-#[derive(Default)]
 struct Bodies {
     woken: Mutex<Vec<Weak<Mutex<Queue>>>>,
-    /// Those that were incomplete when they began.
-    open: Mutex<Vec<Weak<Mutex<Queue>>>>,
-    window: Window,
+    windows: Arc<Windows>,
 }
 
 struct Queue {
@@ -57,9 +52,7 @@ struct Queue {
     completion: Option<oneshot::Sender<()>>,
     discards_on_reset: bool,
     notifier: Arc<Notifier>,
-    /// The bytes that the reader has taken, until it has a `pace`.
-    taken: usize,
-    pace: Option<Box<Pace>>,
+    credit: Credit,
 }
 
 /// What h2 wakes when a body has a frame. h2 holds its own lock then, so this must not lock the queue.
@@ -69,10 +62,16 @@ struct Notifier {
     reader: Mutex<Option<Waker>>,
 }
 
+/// What a frame of `length` bytes counts towards the limit on those that wait in h2.
+pub(super) fn frame_weight(length: usize) -> usize {
+    1 + length / SMALL_FRAME
+}
+
 impl Http2Body {
     /// The body of the message with `headers`, on the connection of `arrivals`.
     pub(super) fn new(
         stream: RecvStream,
+        credit: Credit,
         headers: &HeaderMap,
         completion: Option<oneshot::Sender<()>>,
         arrivals: &Arrivals,
@@ -91,8 +90,7 @@ impl Http2Body {
                 completion,
                 discards_on_reset: false,
                 notifier,
-                taken: 0,
-                pace: None,
+                credit,
             })
         });
 
@@ -102,9 +100,6 @@ impl Http2Body {
         }
 
         queue.lock().fill();
-        if queue.lock().end.is_none() {
-            arrivals.add_open(&queue);
-        }
         Self { queue, remaining: length, hides_end: true }
     }
 
@@ -155,42 +150,16 @@ impl Http2Body {
 }
 
 impl Arrivals {
-    pub(super) fn window(&self) -> &Window {
-        &self.0.window
+    /// For a new connection. See [`is_local`](super::window::is_local).
+    pub(super) fn new(is_local: bool) -> Self {
+        Self(Arc::new(Bodies { woken: Mutex::default(), windows: Windows::new(is_local) }))
     }
 
-    /// See [`Window::review`]. Each stream has a handle, besides the `own_handles` of the connection itself.
-    pub(super) fn review_window(
-        &self,
-        own_handles: usize,
-        cx: &Context<'_>,
-        resize: impl FnOnce(u32) -> Result<(), h2::Error>,
-    ) -> bool {
-        self.0.window.review(Arc::strong_count(&self.0).saturating_sub(own_handles), cx, resize)
+    pub(super) fn windows(&self) -> &Arc<Windows> {
+        &self.0.windows
     }
 
-    /// Sends the window updates that h2 has deferred as too small. After narrowing, no data would come to cause them.
-    pub(super) fn reopen_windows(&self) {
-        let open = self.0.open.lock().clone();
-
-        for queue in open.iter().filter_map(Weak::upgrade) {
-            // Releasing nothing cannot fail.
-            let _ = queue.lock().stream.flow_control().release_capacity(0);
-        }
-    }
-
-    fn add_open(&self, queue: &Arc<Mutex<Queue>>) {
-        let mut open = self.0.open.lock();
-        if open.len() == open.capacity() {
-            open.retain(|queue| queue.strong_count() > 0);
-            // So that the next pass is as many bodies away.
-            let remaining = open.len();
-            open.reserve(remaining);
-        }
-        open.push(Arc::downgrade(queue));
-    }
-
-    /// Moves the frames from h2 to their bodies, and returns how many there were.
+    /// Moves the frames from h2 to their bodies, and returns their [weight](frame_weight).
     pub(super) fn collect(&self) -> usize {
         // The list must not stay locked during a fill, because h2 locks it while it holds its own lock.
         let next = || self.0.woken.lock().pop();
@@ -215,7 +184,7 @@ impl Wake for Notifier {
 }
 
 impl Queue {
-    /// Takes all that h2 has received, and returns the number of DATA frames.
+    /// Takes all that h2 has received, and returns the [weight](frame_weight) of its DATA frames.
     fn fill(&mut self) -> usize {
         let waker = Waker::from(Arc::clone(&self.notifier));
         let (cx, mut frames) = (&mut Context::from_waker(&waker), 0);
@@ -223,8 +192,8 @@ impl Queue {
         while self.end.is_none() {
             match self.stream.poll_data(cx) {
                 Poll::Ready(Some(Ok(data))) => {
+                    frames += frame_weight(data.len());
                     self.push(data);
-                    frames += 1;
                 }
                 Poll::Ready(Some(Err(error))) => self.finish(Err(error)),
                 Poll::Ready(None) => match self.stream.poll_trailers(cx) {
@@ -238,7 +207,7 @@ impl Queue {
     }
 
     fn push(&mut self, data: Bytes) {
-        self.notifier.arrivals.window().hold(data.len());
+        self.credit.receive(data.len());
 
         // Even a lone one is copied, because it would keep h2's whole read buffer alive.
         let is_small = data.len() < SMALL_FRAME;
@@ -258,23 +227,16 @@ impl Queue {
         if data.is_empty() {
             return None;
         }
-        // Fails only if the stream has ended, and needs no window.
-        let _ = self.stream.flow_control().release_capacity(data.len());
-        self.count_taken(data.len());
+
+        self.release(data.len());
         Some(data)
     }
 
-    fn count_taken(&mut self, bytes: usize) {
-        let arrivals = &self.notifier.arrivals;
-        arrivals.window().release(bytes);
-
-        if let Some(pace) = &mut self.pace {
-            return pace.add(bytes, arrivals.window());
-        }
-        self.taken += bytes;
-        if self.taken >= BULK_BODY {
-            self.pace = Some(Box::new(Pace::new(arrivals.window())));
-        }
+    /// Opens the windows of the connection, which is h2's, and of the stream.
+    fn release(&mut self, bytes: usize) {
+        // Fails only if the stream has ended, and h2 has released the data.
+        let _ = self.stream.flow_control().release_capacity(bytes);
+        self.credit.release(bytes);
     }
 
     fn finish(&mut self, end: Result<Option<HeaderMap>, h2::Error>) {
@@ -283,13 +245,14 @@ impl Queue {
             let _ = completion.send(());
         }
 
+        self.credit.close();
         if end.is_err() && self.discards_on_reset {
             self.discard();
         }
         self.end = Some(end);
     }
 
-    /// Drops the unread data, and opens the window for it.
+    /// Drops the unread data, and opens the connection's window for it.
     fn discard(&mut self) {
         let unread = self.unread();
         if unread == 0 {
@@ -297,9 +260,7 @@ impl Queue {
         }
 
         (self.chunks, self.tail) = Default::default();
-        self.notifier.arrivals.window().release(unread);
-        // Fails only if the stream has ended, and h2 has released the data.
-        let _ = self.stream.flow_control().release_capacity(unread);
+        self.release(unread);
     }
 
     fn is_empty(&self) -> bool {
@@ -315,6 +276,7 @@ impl Queue {
 impl Drop for Queue {
     /// h2 would count the unread data against the connection's window for as long as the stream's other half is open.
     fn drop(&mut self) {
+        self.credit.close();
         self.discard();
     }
 }
@@ -360,7 +322,7 @@ mod tests {
             let (client, connection) = h2::client::handshake(near).await.unwrap();
             tasks.spawn(async move { drop(connection.await) });
 
-            let arrivals = Arrivals::default();
+            let arrivals = Arrivals::new(true);
             let (io, batch) = Batch::pair(far, PREFACE_BYTES, arrivals.clone());
             let serving = Box::pin(async move {
                 let mut server = h2::server::handshake(io).await.unwrap();
@@ -378,7 +340,8 @@ mod tests {
             let (response, upload) = self.client.send_request(request, false).unwrap();
 
             let (request, reply) = timeout(LIMIT, self.requests.recv()).await.unwrap().unwrap();
-            let body = Http2Body::new(request.into_body(), &HeaderMap::new(), None, &self.arrivals);
+            let credit = Credit::open(self.arrivals.windows(), reply.stream_id().into());
+            let body = Http2Body::new(request.into_body(), credit, &HeaderMap::new(), None, &self.arrivals);
             Call { upload, body, _response: (response, reply) }
         }
     }

@@ -44,7 +44,7 @@ pub(super) const SEND_BUFFER: usize = 64 * 1024;
 pub(super) const RESET_STREAMS_MAX: usize = 4096;
 /// Timeout for a request head, from its first byte.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The future of a response.
 pub(crate) type Responding = Boxed<'static, Result<Response<ResponseBody>, h2::Error>>;

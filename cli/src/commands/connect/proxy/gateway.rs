@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::plans::AgentPlans;
-use super::{AgentApi, STOP_LIMIT, deregister, listened, traffic};
+use super::{AgentApi, STOP_LIMIT, deregister, listened, spans, traffic};
 use crate::api::{Api, ApiFlags};
 use crate::commands::connect::registration::Registration;
 use crate::logging::{self, Level};
@@ -145,6 +145,7 @@ fn beside_agent(agent: &Client, service: &ServiceName, metrics: &Metrics, upkeep
     let (api, (publisher, credentials)) = (AgentApi(agent.clone()), Credentials::closed());
     upkeep.spawn(api.clone().renew_credential(service.clone(), publisher));
     upkeep.spawn(follow_memory_limit());
+    upkeep.spawn(spans::follow_windows(agent.clone()));
     let (registration, fallback) = (watch::channel(None).1, TcpPlans::new(Arc::new(api), Arc::clone(&deps.rng)));
     let plans = AgentPlans { agent: agent.clone(), registration, fallback, credentials: credentials.clone() };
     // The client has the token.

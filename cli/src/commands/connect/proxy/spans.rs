@@ -1,4 +1,4 @@
-//! Exports the proxy's tracing spans as `proxy-defaults` says.
+//! Exports the proxy's tracing spans, and sizes its HTTP/2 windows, as `proxy-defaults` says.
 
 use lictor_client::Client;
 use lictor_proxy::telemetry::Metrics;
@@ -24,6 +24,11 @@ pub(super) async fn export(agent: Client, metrics: Metrics) {
     tokio::join!(metrics.export_spans(settings, Resolver::from_system()), follow(&agent, &sender));
 }
 
+/// For a gateway, which exports no spans. Runs until dropped.
+pub(super) async fn follow_windows(agent: Client) {
+    follow(&agent, &watch::Sender::default()).await;
+}
+
 /// Publishes the settings of each version of `proxy-defaults`. The last ones stay while the agent is unreachable.
 async fn follow(agent: &Client, settings: &watch::Sender<Tracing>) {
     let (mut index, mut failures) = (String::from("0"), 0_u32);
@@ -32,13 +37,14 @@ async fn follow(agent: &Client, settings: &watch::Sender<Tracing>) {
         match agent.get_json::<Vec<ProxyDefaults>>("/v1/config/proxy-defaults", &[("index", &index), WAIT]).await {
             Ok((entries, meta)) => {
                 let config = entries.into_iter().find_map(|entry| entry.config).unwrap_or_default();
+                lictor_proxy::configure_windows(&config);
                 settings.send_replace(Tracing::of(&config));
                 (index, failures) = (meta.index.to_string(), 0);
                 sleep(POLL_INTERVAL).await;
             }
             Err(error) => {
                 if failures == 0 {
-                    tracing::warn!(%error, "failed to read the tracing settings in proxy-defaults; retrying");
+                    tracing::warn!(%error, "failed to read proxy-defaults; retrying");
                 }
                 sleep(RETRY.after(failures, &SystemRng)).await;
                 failures = failures.saturating_add(1);

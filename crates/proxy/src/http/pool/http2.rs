@@ -33,6 +33,7 @@ use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
 use crate::http::send_backlog::SendBacklog;
 use crate::http::server::{CONNECTION_WINDOW, RESET_STREAMS_MAX, SEND_BUFFER};
+use crate::http::window::{self, Credit, H2_WINDOW, Rewriter};
 use crate::io::stream::Stream;
 use crate::io::{alpn, socket};
 
@@ -86,27 +87,26 @@ impl Http2 {
     pub(super) async fn handshake(stream: Stream, tasks: &Tasks) -> io::Result<Self> {
         socket::limit_unacknowledged(stream.socket(), Some(OUTAGE_MAX));
         let is_scarce = stream.alpn_protocol().is_some_and(alpn::is_scarce);
+        let arrivals = Arrivals::new(window::is_local(&stream));
         let link = Link::new(stream, Hop::Http2);
-        let arrivals = Arrivals::default();
+
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(arrivals.window().size()).initial_connection_window_size(CONNECTION_WINDOW);
+        builder.initial_window_size(H2_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
         builder.initial_max_send_streams(INITIAL_STREAMS).max_send_buffer_size(SEND_BUFFER).enable_push(false);
         builder.max_header_list_size(HEADER_LIST_MAX).max_concurrent_reset_streams(RESET_STREAMS_MAX);
         // Frames in flight after a cancellation count towards both limits for the connection's life.
         builder.max_local_error_reset_streams(None).data_frame_budget(usize::MAX);
         // No pings: an older sidecar passes them to the application, and gRPC servers disconnect for frequent ones.
         let (io, batch) = Batch::pair(link.clone(), 0, arrivals.clone());
+        let io = Rewriter::for_client(io, arrivals.windows());
         let (sender, mut connection) = builder.handshake(io).await.map_err(io::Error::other)?;
 
         let (settling, unsettled) = watch::channel(());
         let mut settling = Some(settling);
-        let bodies = arrivals.clone();
+        let windows = Arc::clone(arrivals.windows());
         let connection = poll_fn(move |cx| {
-            // First too, so that the server gets narrower windows before the requests that have caused them.
-            bodies.review_window(3, cx, |size| connection.set_initial_window_size(size));
             let polled = Pin::new(&mut connection).poll(cx);
-            bodies.review_window(3, cx, |size| connection.set_initial_window_size(size));
-            if settling.is_some() && bodies.window().is_settled() {
+            if settling.is_some() && windows.is_settled() {
                 settling = None;
             }
             polled
@@ -179,10 +179,10 @@ impl Http2 {
         exchange: &Arc<Exchange>,
         is_reused: bool,
     ) -> Result<Response<Download>, SendError> {
-        // It counts as a stream until the body does.
-        let arrivals = self.0.arrivals.clone();
         let opened = self.0.sender.clone().send_request(head.into(), body.is_end_stream());
         let (mut response, stream) = opened.map_err(|error| SendError::new(SendErrorKind::Unprocessed, error))?;
+        let credit = Credit::open(self.0.arrivals.windows(), response.stream_id().into());
+
         let mut completion = None;
         if !body.is_end_stream() {
             let mut upload = Upload::new(stream, body, self.0.claims.meter_upload(exchange));
@@ -205,7 +205,7 @@ impl Http2 {
         if head.headers.iter().map(|(name, it)| name.as_str().len() + it.len()).sum::<usize>() > RESPONSE_HEAD_MAX {
             return Err(SendError::malformed(HEAD_TOO_LARGE));
         }
-        let body = Http2Body::new(stream, &head.headers, completion, &arrivals);
+        let body = Http2Body::new(stream, credit, &head.headers, completion, &self.0.arrivals);
         let body = Download { body, meter: self.0.claims.meter_download(exchange) };
         Ok(Response { head: head.into(), body })
     }

@@ -35,7 +35,7 @@ use crate::http::http2_body::{Arrivals, Http2Body};
 use crate::http::message::Refused;
 use crate::http::response::{BodyError, ResponseBody};
 use crate::http::send_backlog::SendBacklog;
-use crate::http::window::edge_window;
+use crate::http::window::{self, Credit, H2_WINDOW, Rewriter, edge_window};
 use crate::io::socket;
 use crate::telemetry::metrics::count;
 use crate::telemetry::span::spawn_stream;
@@ -58,14 +58,20 @@ impl Server {
     pub(super) async fn http2(&self, mut io: Downstream, closing: &mut Closing<'_>) {
         // HTTP/2 marks the end of each message itself, so a truncated one cannot look complete.
         socket::end_on_drop(io.stream.socket());
+        let is_at_edge = self.client.is_at_edge();
+        // A relay on this host may stand between a gateway and a distant client.
+        let arrivals = Arrivals::new(!is_at_edge && window::is_local(&io.stream));
         io.filter = Some(Box::new((PseudoHeaders::new(), ProtocolErrors::default())));
         let limits = &self.client.limits;
         let watchdog = self.client.idle_timeout.map(Watchdog::new);
-        let window_max = if self.client.is_at_edge() { edge_window() } else { CONNECTION_WINDOW };
-        let arrivals = Arrivals::default();
+
         let mut builder = h2::server::Builder::new();
-        builder.initial_window_size(arrivals.window().size());
-        builder.initial_connection_window_size(arrivals.window().connection_window(window_max));
+        builder.initial_window_size(H2_WINDOW);
+        builder.initial_connection_window_size(if is_at_edge {
+            edge_window(limits.streams)
+        } else {
+            CONNECTION_WINDOW
+        });
         builder.max_concurrent_streams(limits.streams).max_send_buffer_size(SEND_BUFFER);
         builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
         builder.max_pending_accept_reset_streams(limits.pending_resets);
@@ -74,6 +80,7 @@ impl Server {
         builder.data_frame_budget(usize::MAX);
 
         let (io, batch) = Batch::pair(io, HTTP2_PREFACE.len(), arrivals.clone());
+        let io = Rewriter::for_server(io, arrivals.windows());
         let next_alarm = |is_closing| watchdog.as_ref().map_or_else(Fuse::terminated, |it| it.alarm(is_closing).fuse());
         let serving = pin!(async {
             let handshake = Box::pin(timeout(HEAD_TIMEOUT, builder.handshake(io)));
@@ -84,10 +91,6 @@ impl Server {
                     while let Poll::Ready(accepted) = connection.poll_accept(cx)? {
                         let Some(stream) = accepted else { return Poll::Ready(Ok::<_, h2::Error>(())) };
                         self.begin_stream(stream, &arrivals, watchdog.as_ref().map(Watchdog::open_stream));
-                    }
-
-                    if arrivals.review_window(2, cx, |size| connection.set_initial_window_size(size)) {
-                        connection.set_target_window_size(arrivals.window().connection_window(window_max));
                     }
                     Poll::Pending
                 });
@@ -107,6 +110,9 @@ impl Server {
         if let Err(error) = batch.drive(serving).await.and_then(|ended| ended) {
             tracing::debug!(client = %self.client.remote, %error, "HTTP/2 connection failed");
         }
+        if arrivals.windows().is_exceeded() {
+            count(&self.counters.http2_protocol_errors);
+        }
     }
 
     fn begin_stream(
@@ -123,7 +129,8 @@ impl Server {
         let body = if stream.is_end_stream() {
             Incoming::Complete(Bytes::new())
         } else {
-            let body = Http2Body::new(stream, &head.headers, None, arrivals).discarding_on_reset();
+            let credit = Credit::open(arrivals.windows(), stream.stream_id().into());
+            let body = Http2Body::new(stream, credit, &head.headers, None, arrivals).discarding_on_reset();
             Incoming::Http2(Reader { body, _open: open.clone() })
         };
         let responding = Arc::clone(&self.handler).handle(head.into(), body, Arc::clone(&self.client));

@@ -2,40 +2,50 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{INITIAL, WIDEST};
 use crate::http::server::SEND_BUFFER;
 use crate::io::memory;
 
-pub(super) const USUAL: usize = 256 * 1024;
-/// The window of very many streams or connections: about the default of HTTP/2.
-const CROWDED: usize = 64 * 1024;
-/// One frame.
-const NARROWEST: usize = 16 * 1024;
-const WIDEST: usize = 32 * 1024 * 1024;
-/// Each step of growth takes a few round trips.
-const GROWTH: usize = 4;
-/// A connection with no more unread bytes than this is not narrowed.
-pub(super) const NEGLIGIBLE: usize = 64 * 1024;
 /// Stands for the memory limit of a process that has none.
 const ASSUMED_LIMIT: usize = 256 * 1024 * 1024;
+/// A window takes at most one part in this many of what the other streams leave.
+const SHARES: usize = 4;
+/// A promise counts for one to two of these. Otherwise idle streams, which keep their credit, would use the budget up.
+const PERIOD: Duration = Duration::from_secs(2);
 
-#[derive(Default)]
 pub(in crate::http) struct Budget {
     unread: AtomicUsize,
     /// The bodies that have yielded more than a few small frames.
     bulk_bodies: AtomicUsize,
-    connections: AtomicUsize,
+    /// The window of every stream, or 0 if windows adapt.
+    fixed: AtomicUsize,
+    began: Instant,
+    /// The sums of the promises of the latest even and odd period.
+    promised: Mutex<[Promise; 2]>,
 }
 
-/// What decides the window of one connection.
-#[derive(Clone, Copy)]
-pub(super) struct Usage {
-    limit: usize,
-    /// The unread bytes of the process, and of this connection.
-    total: usize,
-    own: usize,
-    /// The most that it has recently had open.
-    streams: usize,
+/// Credit beyond the initial window, with the period in which it was given.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Promise {
+    period: u64,
+    bytes: usize,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self {
+            unread: AtomicUsize::new(0),
+            bulk_bodies: AtomicUsize::new(0),
+            fixed: AtomicUsize::new(0),
+            began: Instant::now(),
+            promised: Mutex::default(),
+        }
+    }
 }
 
 impl Budget {
@@ -58,14 +68,14 @@ impl Budget {
         self.bulk_bodies.load(Ordering::Relaxed) * SEND_BUFFER > limit() / 16
     }
 
-    /// Returns the connection's first window. A burst of connections could fill theirs before any narrows.
-    pub(super) fn open_connection(&self) -> usize {
-        let others = self.connections.fetch_add(1, Ordering::Relaxed);
-        if 2 * others * USUAL < commitment(limit()) { USUAL } else { CROWDED }
+    /// Gives each new stream a window of `kibibytes`, outside the budget. With `None`, windows adapt.
+    pub(super) fn fix_windows(&self, kibibytes: Option<u32>) {
+        let size = kibibytes.map_or(0, |kibibytes| (kibibytes as usize).saturating_mul(1024).clamp(INITIAL, WIDEST));
+        self.fixed.store(size, Ordering::Relaxed);
     }
 
-    pub(super) fn close_connection(&self) {
-        self.connections.fetch_sub(1, Ordering::Relaxed);
+    pub(super) fn fixed_window(&self) -> Option<usize> {
+        Some(self.fixed.load(Ordering::Relaxed)).filter(|size| *size > 0)
     }
 
     pub(super) fn hold(&self, bytes: usize) {
@@ -84,106 +94,100 @@ impl Budget {
         self.bulk_bodies.fetch_sub(1, Ordering::Relaxed);
     }
 
-    pub(super) fn usage(&self, own: usize, streams: usize) -> Usage {
-        Usage { limit: limit(), total: self.unread.load(Ordering::Relaxed), own, streams }
+    /// Returns how much of the `desired` window a stream may have, and renews its `promise`. The peer already has
+    /// `credit` on that stream.
+    pub(super) fn allow(&self, desired: usize, credit: usize, promise: &mut Promise) -> usize {
+        self.withdraw(promise);
+        let mut promised = self.promised.lock();
+        let period = self.began.elapsed().as_secs() / PERIOD.as_secs();
+
+        let recent: usize = promised.iter().filter(|sum| sum.period + 1 >= period).map(|sum| sum.bytes).sum();
+        let free = total().saturating_sub(recent + self.unread.load(Ordering::Relaxed));
+        let window = desired.min(free / SHARES).max(INITIAL);
+
+        *promise = Promise { period, bytes: window.max(credit) - INITIAL };
+        let sum = &mut promised[period as usize % 2];
+        if sum.period != period {
+            *sum = Promise { period, bytes: 0 };
+        }
+        sum.bytes += promise.bytes;
+        window
+    }
+
+    pub(super) fn withdraw(&self, promise: &mut Promise) {
+        let Promise { period, bytes } = std::mem::take(promise);
+        if bytes == 0 {
+            return;
+        }
+
+        // The sum of a later period never included it.
+        let sum = &mut self.promised.lock()[period as usize % 2];
+        if sum.period == period {
+            sum.bytes -= bytes;
+        }
     }
 }
 
-/// The largest connection window of a gateway's client, which may ignore narrower stream windows.
-pub(in crate::http) fn edge_window() -> u32 {
-    commitment(limit()) as u32
+/// The connection window of a gateway's client with up to `streams`. It bounds what expired promises add up to.
+pub(in crate::http) fn edge_window(streams: u32) -> u32 {
+    total() as u32 + streams * INITIAL as u32
 }
 
-/// What a client may send between two reviews of its windows.
-pub(super) fn headroom() -> usize {
-    commitment(limit()) / 8
-}
-
-/// The number of streams at which windows of `size` narrow, before any data has arrived.
-pub(super) fn streams_max(size: usize) -> usize {
-    if size <= CROWDED { usize::MAX } else { commitment(limit()) / size }
-}
-
-/// What the windows of one connection may add up to.
-fn commitment(limit: usize) -> usize {
-    (limit / 4).min(4 * WIDEST)
+/// The unread data and the promises from which no window widens.
+fn total() -> usize {
+    (limit() / 4).min(SHARES * WIDEST)
 }
 
 fn limit() -> usize {
     memory::limit().and_then(|limit| limit.try_into().ok()).unwrap_or(ASSUMED_LIMIT)
 }
 
-impl Usage {
-    /// The window that follows one of `size` at [`streams_max`]. A large step, because more streams may be on their way.
-    pub(super) fn narrower(self, size: usize) -> usize {
-        if size > USUAL && 2 * self.streams * USUAL < commitment(self.limit) {
-            USUAL
-        } else if self.own > NEGLIGIBLE {
-            NARROWEST
-        } else {
-            CROWDED / 2
-        }
-    }
-
-    /// The window that follows one of `size`. `is_limiting` says that a stream could use more.
-    pub(super) fn window(self, size: usize, is_limiting: bool) -> usize {
-        let Self { limit, total, own, streams } = self;
-        let budget = limit / 4;
-        // The connection's streams may fill half of what the other connections leave.
-        let share = budget.saturating_sub(total.saturating_sub(own)) / 2 / streams.max(1);
-
-        // Hundreds of streams fill the rest of the budget before the peer reacts.
-        let threshold = if share < USUAL / 2 { budget / 12 } else { budget / 3 };
-        // In one step, because more streams may be on their way and the next step would come too late.
-        if total >= threshold && own > NEGLIGIBLE && size > share {
-            return NARROWEST;
-        }
-
-        // It leaves room for twice the streams.
-        let committed = commitment(limit) / 2 / streams.max(2);
-        // Most of many streams may be idle, so they do not keep a moving one below the usual window.
-        let desired =
-            if is_limiting { (size * GROWTH).min(committed).max(USUAL) } else { committed.clamp(CROWDED, USUAL) };
-
-        let allowed = desired.min(if total < budget / 12 || own == 0 && size < USUAL {
-            // Step by step, because the streams that have filled the budget may still be open.
-            if size < USUAL { 2 * size } else { desired }
-        } else if size < USUAL {
-            // Many narrowed connections would each take the same free memory.
-            (share / 2).min(budget / 2 / (total / own).max(1) / streams.max(1))
-        } else {
-            share / 2
-        });
-
-        if allowed >= 2 * size || allowed == desired { allowed.max(size) } else { size }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn window_follows_demand_within_the_budget() {
-        // MiB unread in the process and in the connection, streams, KiB before, whether it limits a stream, KiB after.
-        for case @ (total, own, streams, before, is_limiting, after) in [
-            (0, 0, 1, 256, false, 256),
-            (0, 0, 1, 256, true, 1024),
-            (0, 0, 1000, 256, true, 256),
-            (0, 0, 1000, 64, false, 64),
-            (0, 0, 1000, 64, true, 128),
-            (0, 0, 1, 4096, true, 8192),
-            (16, 16, 2, 8192, true, 8192),
-            (16, 16, 500, 256, true, 16),
-            (16, 0, 500, 256, true, 256),
-            (16, 16, 500, 16, true, 16),
-            (16, 16, 20, 16, false, 256),
-            (60, 1, 1, 256, false, 16),
-            (16, 0, 1000, 16, false, 32),
-            (4, 4, 500, 256, false, 16),
-        ] {
-            let usage = Usage { limit: 128 << 20, total: total << 20, own: own << 20, streams };
-            assert_eq!(usage.window(before << 10, is_limiting) >> 10, after, "{case:?}");
+    const MIB: usize = 1 << 20;
+
+    fn sidecar_budget() -> Budget {
+        memory::FORCED_LIMIT.set(Some(128 << 20));
+        Budget::default()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn moving_streams_share_the_budget_evenly() {
+        for streams in [1, 5, 50] {
+            let budget = sidecar_budget();
+            let mut promises = vec![Promise::default(); streams];
+
+            let mut windows = Vec::new();
+            for _ in 0..200 {
+                windows = promises.iter_mut().map(|promise| budget.allow(WIDEST, 0, promise)).collect();
+            }
+
+            let even = 32 * MIB / (streams + SHARES - 1);
+            assert!(windows.iter().all(|window| (even..=even + INITIAL).contains(window)), "{windows:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_streams_free_the_budget_and_unread_data_does_not() {
+        let budget = sidecar_budget();
+        let mut idle = [Promise::default(); 500];
+        let promised: usize = idle.iter_mut().map(|promise| budget.allow(WIDEST, 0, promise) - INITIAL).sum();
+        assert!(promised <= 32 * MIB, "{promised}");
+
+        let mut moving = Promise::default();
+        tokio::time::advance(PERIOD).await;
+        assert!(budget.allow(WIDEST, 0, &mut moving) < 2 * INITIAL);
+        tokio::time::advance(PERIOD).await;
+        assert_eq!(budget.allow(WIDEST, 0, &mut moving), 8 * MIB);
+
+        for promise in &mut idle {
+            budget.withdraw(promise);
+        }
+        budget.hold(16 * MIB);
+        assert_eq!(budget.allow(WIDEST, 0, &mut moving), 4 * MIB);
+        budget.hold(100 * MIB);
+        assert_eq!(budget.allow(WIDEST, 0, &mut moving), INITIAL);
     }
 }

@@ -1,28 +1,143 @@
-//! Unread streams narrow the windows of their connection, and every stream goes on afterwards.
+//! Stream windows as a peer sees them on the wire.
 
 use bytes::Bytes;
 use lictor_proxy_config::Protocol;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
-use super::http2::{receive, request, start};
+use super::http2::{Application, receive, request, soon, start};
 use crate::io::memory::FORCED_LIMIT;
 use crate::testing::fill;
 use crate::tests::http::Mesh;
 
+const INITIAL_WINDOW: usize = 65_535;
+const FRAME_MAX: usize = 16 * 1024;
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+const WINDOW_UPDATE: u8 = 8;
+const ACK: u8 = 1;
+const END_HEADERS: u8 = 4;
+const PADDED: u8 = 8;
+
+/// A client with one upload, whose window it counts by itself.
+struct RawClient {
+    socket: TcpStream,
+    window: usize,
+}
+
+impl RawClient {
+    async fn connect(mesh: &Mesh) -> Self {
+        let mut client = Self { socket: mesh.send("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await, window: INITIAL_WINDOW };
+        client.socket.set_nodelay(true).unwrap();
+        client.send(SETTINGS, 0, 0, b"").await;
+
+        let (header, settings) = client.next_frame().await;
+        assert_eq!(header[3], SETTINGS);
+        assert!(settings.chunks(6).any(|setting| setting == [0, 4, 0, 0, 0xff, 0xff]), "{settings:?}");
+
+        client.send(SETTINGS, ACK, 0, b"").await;
+        client.send(HEADERS, END_HEADERS, 1, b"\x83\x86\x84\x01\x03web").await;
+        client
+    }
+
+    async fn send(&mut self, kind: u8, flags: u8, stream: u8, payload: &[u8]) {
+        let [_, high, middle, low] = (payload.len() as u32).to_be_bytes();
+        self.socket.write_all(&[high, middle, low, kind, flags, 0, 0, 0, stream]).await.unwrap();
+
+        // So the proxy often reads a header without its payload.
+        tokio::task::yield_now().await;
+        self.socket.write_all(payload).await.unwrap();
+    }
+
+    async fn next_frame(&mut self) -> ([u8; 9], Vec<u8>) {
+        let mut header = [0; 9];
+        soon(self.socket.read_exact(&mut header)).await.unwrap();
+
+        let mut payload = vec![0; u16::from_be_bytes([header[1], header[2]]).into()];
+        soon(self.socket.read_exact(&mut payload)).await.unwrap();
+        (header, payload)
+    }
+
+    /// Sends a DATA frame once the window has room for it.
+    async fn upload(&mut self, flags: u8, payload: &[u8]) {
+        while self.window < payload.len() {
+            match self.next_frame().await {
+                ([_, _, _, WINDOW_UPDATE, _, 0, 0, 0, 1], increment) => {
+                    self.window += u32::from_be_bytes(increment.try_into().unwrap()) as usize;
+                }
+                ([_, _, _, WINDOW_UPDATE, ..] | [_, _, _, SETTINGS, ACK, ..], _) => {}
+                unexpected => panic!("{unexpected:?}"),
+            }
+        }
+
+        assert!(self.window <= 256 * 1024, "a local client has a window of {}", self.window);
+        self.window -= payload.len();
+        self.send(DATA, flags, 1, payload).await;
+    }
+}
+
 #[tokio::test]
-async fn streams_go_on_after_their_windows_have_narrowed() {
-    /// Too little for h2 to update the initial window, and more than the narrowest.
-    const PART: usize = 70_000;
+async fn long_upload_gets_only_small_updates_and_no_further_settings() {
+    // h2 writes an update of its own after 22 MB.
+    const FRAMES: usize = 2000;
+    let mesh = Mesh::start(Protocol::Grpc, 1).await;
+    let mut client = RawClient::connect(&mesh).await;
+    let mut application = Application::accept(&mesh).await;
+    let (mut received, _reply) = application.next().await;
+
+    let uploading = async {
+        for _ in 0..FRAMES {
+            client.upload(0, &[0; FRAME_MAX]).await;
+        }
+    };
+    tokio::join!(uploading, receive(received.body_mut(), FRAMES * FRAME_MAX));
+}
+
+#[tokio::test]
+async fn padding_does_not_use_the_window_up() {
+    const FRAMES: usize = 1000;
+    let mesh = Mesh::start(Protocol::Grpc, 1).await;
+    let mut client = RawClient::connect(&mesh).await;
+    let mut application = Application::accept(&mesh).await;
+    let (mut received, _reply) = application.next().await;
+
+    let padded = [&[255, b'!'][..], &[0; 255]].concat();
+    for _ in 0..FRAMES {
+        client.upload(PADDED, &padded).await;
+    }
+
+    assert_eq!(receive(received.body_mut(), FRAMES).await.concat(), [b'!'; FRAMES]);
+}
+
+#[tokio::test]
+async fn client_that_ignores_its_window_loses_its_connection() {
+    let mesh = Mesh::start(Protocol::Grpc, 1).await;
+    let mut client = RawClient::connect(&mesh).await;
+    let _not_reading = Application::accept(&mesh).await;
+
+    let frame = [&[0, 0x40, 0, DATA, 0, 0, 0, 0, 1][..], &[0; FRAME_MAX]].concat();
+    let flooded = soon(client.socket.write_all(&frame.repeat(2000))).await;
+
+    assert!(flooded.is_err(), "the proxy has taken 32 MB");
+    mesh.has_metric(r#"http2_protocol_errors_total{direction="outbound"} 1"#).await;
+}
+
+#[tokio::test]
+async fn stream_goes_on_beside_unread_ones_that_fill_the_budget() {
+    const PART: usize = 1_000_000;
     FORCED_LIMIT.set(Some(8 << 20));
     let mesh = Mesh::start(Protocol::Grpc, 1).await;
-    let (client, mut application, mut idle) = start(&mesh).await;
+    let (client, mut application, mut moving) = start(&mesh).await;
     let mut unread = Vec::new();
 
     for _ in 0..2 {
         let part = Bytes::from(vec![0; PART]);
-        idle.to_client.send_data(part.clone(), false).unwrap();
-        idle.to_server.send_data(part, false).unwrap();
-        receive(&mut idle.at_client, PART).await;
-        receive(&mut idle.at_server, PART).await;
+        moving.to_client.send_data(part.clone(), false).unwrap();
+        moving.to_server.send_data(part, false).unwrap();
+        receive(&mut moving.at_client, PART).await;
+        receive(&mut moving.at_server, PART).await;
 
         while unread.len() < 12 {
             let mut call = application.respond(request(&client)).await;
@@ -30,29 +145,5 @@ async fn streams_go_on_after_their_windows_have_narrowed() {
             fill(&mut call.to_server).await;
             unread.push(call);
         }
-    }
-
-    let mut late = application.respond(request(&client)).await;
-    for stream in [&mut late.to_client, &mut late.to_server] {
-        stream.reserve_capacity(1 << 20);
-        assert!(stream.capacity() < 128 * 1024, "a new stream has a window of {}", stream.capacity());
-    }
-}
-
-#[tokio::test]
-async fn many_streams_narrow_the_windows_before_any_data_arrives() {
-    FORCED_LIMIT.set(Some(16 << 20));
-    let mesh = Mesh::start(Protocol::Grpc, 1).await;
-    let (client, mut application, first) = start(&mesh).await;
-
-    let mut calls = vec![first];
-    while calls.len() < 20 {
-        calls.push(application.respond(request(&client)).await);
-    }
-
-    let last = calls.last_mut().unwrap();
-    for stream in [&mut last.to_client, &mut last.to_server] {
-        stream.reserve_capacity(1 << 20);
-        assert!(stream.capacity() <= 64 * 1024, "a new stream has a window of {}", stream.capacity());
     }
 }
