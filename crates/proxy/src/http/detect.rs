@@ -8,6 +8,7 @@ use std::time::Duration;
 use lictor_runtime::transport::Boxed;
 use tokio::time::timeout;
 
+use super::frame_headers::{FrameHeader, SETTINGS};
 use super::message::METHODS;
 use crate::io::stream::Stream;
 
@@ -30,16 +31,26 @@ pub(crate) async fn detect<T>(client: &mut Stream, connect: Boxed<'_, Option<(St
         Some(false) => return Detected::Bytes(connect.await),
         None => {}
     }
+
     let Some((mut server, held)) = connect.await else { return Detected::Bytes(None) };
     // An HTTP client may connect long before its first request, so silence alone decides nothing.
     let is_client_first = tokio::select! {
         _ = client.peek_more() => true,
         _ = server.peek_more() => false,
     };
-    if is_client_first && is_http(client).await == Some(true) {
+
+    // An HTTP/2 server may send its settings before the client's preface, as those of gRPC do.
+    let is_http = if is_client_first { is_http(client).await == Some(true) } else { has_settings(server.peeked()) };
+    if is_http {
         return Detected::Http;
     }
     Detected::Bytes(Some((server, held)))
+}
+
+/// Whether `bytes` begin as the frames of an HTTP/2 server do.
+fn has_settings(bytes: &[u8]) -> bool {
+    FrameHeader::first_in(bytes)
+        .is_some_and(|frame| frame.kind() == SETTINGS && frame.flags() == 0 && frame.stream() == 0)
 }
 
 /// Whether the client addresses a forward proxy: by CONNECT, or with an absolute URI.
@@ -97,6 +108,20 @@ fn classify(bytes: &[u8]) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_settings_make_a_server_that_speaks_first_http() {
+        for (bytes, expected) in [
+            (&b"\0\0\x06\x04\0\0\0\0\0\0\x05\0\0\x40\0"[..], true),
+            (b"\0\0\0\x04\0\0\0\0\0", true),
+            (b"\0\0\0\x04ping\n", false),
+            (b"\x4a\0\0\0\x0a8.0.36\0", false),
+            (b"220 ready\r\n", false),
+            (b"", false),
+        ] {
+            assert_eq!(has_settings(bytes), expected, "{}", bytes.escape_ascii());
+        }
+    }
 
     #[test]
     fn only_a_request_line_is_http() {

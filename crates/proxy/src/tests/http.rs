@@ -329,6 +329,25 @@ async fn request_body_that_breaks_off_does_not_look_complete() {
 }
 
 #[tokio::test]
+async fn http2_server_that_speaks_before_a_late_client_is_served() {
+    const EMPTY_SETTINGS: &str = "\0\0\0\x04\0\0\0\0\0";
+    let mesh = Mesh::start(Protocol::Grpc, 1).await;
+    let (late, mut unused) = (mesh.send("").await, mesh.accept().await);
+    write(&mut unused, EMPTY_SETTINGS).await;
+    assert_eq!(rest(&mut unused).await.0, "", "the proxy closes the connection that it no longer needs");
+
+    let (mut client, connection) = h2::client::handshake(late).await.unwrap();
+    mesh.tasks.spawn(async move { drop(connection.await) });
+    let request = hyper::Request::get("http://web/").header("x-forwarded-client-cert", "forged");
+    let _open = client.send_request(request.body(()).unwrap(), true).unwrap();
+
+    let mut application = h2::server::handshake(mesh.accept().await).await.unwrap();
+    let (received, _reply) = timeout(LIMIT, application.accept()).await.unwrap().unwrap().unwrap();
+    let identity = received.headers()["x-forwarded-client-cert"].to_str().unwrap();
+    assert!(identity.ends_with("/svc/api") && !identity.contains("forged"), "{identity}");
+}
+
+#[tokio::test]
 async fn other_protocols_pass_until_a_rule_needs_http() {
     let mesh = Mesh::start(Protocol::Http, 1).await;
     let mut binary = mesh.send("\0\0binary").await;
