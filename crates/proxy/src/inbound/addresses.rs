@@ -4,6 +4,8 @@
 //! - With a source other than 127.0.0.1, no connection comes from 127.0.0.1 or ::1, which applications trust.
 //! - An application that listens on all IPv4 addresses takes the first attempt.
 
+mod source_ports;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -147,19 +149,54 @@ impl Target {
 
     async fn connect(mut self, port: u16) -> io::Result<TcpStream> {
         self.address.set_port(port);
-        let socket = if self.address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+
+        // The kernel reuses source ports by itself if either address is on loopback.
+        let is_from_itself = self.is_external && self.source.is_none_or(|source| source == self.address.ip());
+        if is_from_itself && !self.address.ip().is_loopback() {
+            return Box::pin(source_ports::connect(|source_port| self.connect_to_itself(source_port))).await;
+        }
+
+        let socket = self.socket()?;
         if let Some(source) = self.source {
-            // Best-effort. Without it `bind` picks the port, and cannot reuse one in TIME_WAIT as `connect` can.
-            #[cfg(target_os = "linux")]
-            let _ = setsockopt(&socket, sockopt::IpBindAddressNoPort, &true);
-            socket.bind(SocketAddr::new(source, 0))?;
+            bind(&socket, SocketAddr::new(source, 0))?;
         }
         socket.connect(self.address).await
     }
+
+    async fn connect_to_itself(self, source_port: u16) -> io::Result<TcpStream> {
+        // If the application does not listen, such a socket would be its own peer.
+        if source_port == self.address.port() {
+            return Err(io::ErrorKind::AddrInUse.into());
+        }
+
+        // A copy, because a link-local address carries its interface.
+        let mut source = self.address;
+        source.set_port(source_port);
+
+        let socket = self.socket()?;
+        socket.set_reuseaddr(true)?;
+        bind(&socket, source)?;
+        socket.connect(self.address).await
+    }
+
+    fn socket(self) -> io::Result<TcpSocket> {
+        if self.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
+    }
+}
+
+fn bind(socket: &TcpSocket, source: SocketAddr) -> io::Result<()> {
+    // Best-effort. Without it `bind` picks a port for port 0, and cannot reuse one in TIME_WAIT as `connect` can.
+    #[cfg(target_os = "linux")]
+    let _ = setsockopt(socket, sockopt::IpBindAddressNoPort, &true);
+    socket.bind(source)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+    use std::process::Command;
+
+    use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -194,6 +231,64 @@ mod tests {
             let addresses = of_namespace(&[POD], source);
             for (bound, expected) in ["0.0.0.0", "::", POD, "127.0.0.1", "::1"].into_iter().zip(expected) {
                 assert_eq!(peer(&addresses, bound, reach).await, expected, "{source} {reach:?} {bound}");
+            }
+        }
+    }
+
+    /// Runs `test` again in a network namespace that has the addresses of a pod and 50 source ports. Returns true there.
+    fn enter_pod(test: &str) -> bool {
+        const INSIDE: &str = "LICTOR_TEST_IN_POD";
+        const PREPARE: &str =
+            "ip link set lo up; ip address add 192.0.2.7 dev lo; ip address add 2001:db8::7 dev lo nodad
+            echo 40000 40049 > /proc/sys/net/ipv4/ip_local_port_range; exec \"$@\"";
+        if std::env::var_os(INSIDE).is_some() {
+            return true;
+        }
+
+        let in_pod = || {
+            let mut command = Command::new("unshare");
+            command.args(["--net", "sh", "-ec", PREPARE, "sh"]).env(INSIDE, "1");
+            command
+        };
+        if !in_pod().arg("true").output().is_ok_and(|output| output.status.success()) {
+            assert!(std::env::var_os("CI").is_none(), "CI is set and no network namespace can be created");
+            // `cargo xtask test` reads this line, which libtest would capture from `println!`.
+            writeln!(io::stdout(), "\nnot run: {test}: needs root and iproute2").unwrap();
+            return false;
+        }
+
+        let output = in_pod().arg(std::env::current_exe().unwrap()).args(["--exact", test]).output().unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(report.contains("test result: ok. 1 passed"), "{report}");
+        false
+    }
+
+    #[tokio::test]
+    async fn source_ports_are_reused_at_the_address_of_the_pod() {
+        if !enter_pod(std::thread::current().name().unwrap()) {
+            return;
+        }
+
+        for (bound, source) in [("192.0.2.7", "0.0.0.0"), ("192.0.2.7", "127.0.0.1"), ("2001:db8::7", "0.0.0.0")] {
+            let addresses = of_namespace(&["192.0.2.7", "2001:db8::7"], source);
+            let bound: IpAddr = bound.parse().unwrap();
+            let port = if source == "0.0.0.0" { 80 } else { 81 };
+            let listener = TcpListener::bind((bound, port)).await.unwrap();
+
+            let mut open = Vec::new();
+            for number in 0..500 {
+                let dialled = addresses.dial(port, Reach::All, LIMIT).await;
+                let dialled = dialled.unwrap_or_else(|error| panic!("connection {number} to {bound}: {error}"));
+                let (mut accepted, peer) = listener.accept().await.unwrap();
+                assert_eq!(peer.ip(), bound, "an application may trust loopback");
+
+                // Some ports stay in use. The others wait in TIME_WAIT, because the proxy closes first.
+                if number % 25 == 0 {
+                    open.push((dialled, accepted));
+                } else {
+                    drop(dialled);
+                    assert_eq!(accepted.read(&mut [0]).await.unwrap(), 0);
+                }
             }
         }
     }
