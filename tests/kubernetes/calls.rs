@@ -139,6 +139,11 @@ impl Tally {
         self.responses.iter().filter(|(_, body)| body.contains(text)).map(|(count, _)| count).sum()
     }
 
+    /// The number of failed requests.
+    pub(crate) fn failed(&self) -> usize {
+        self.failures.iter().map(|(count, _)| count).sum()
+    }
+
     pub(crate) fn require_no_failure(&self) -> Outcome {
         if self.failures.is_empty() && !self.responses.is_empty() { Ok(()) } else { Err(self.to_string()) }
     }
@@ -146,7 +151,7 @@ impl Tally {
 
 impl fmt::Display for Tally {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let failed: usize = self.failures.iter().map(|(count, _)| count).sum();
+        let failed = self.failed();
         write!(
             out,
             "{failed} of {} requests failed, slowest {} ms",

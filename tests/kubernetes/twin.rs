@@ -16,14 +16,18 @@ use std::{
     fmt,
     ops::{ControlFlow, Range},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use lictor_tests::{released::V0_5_0, size::sized};
 use parking_lot::{Mutex, RwLock};
 use serde_json::json;
 
-use self::{events::Event, scenario::Scenario, side::Side};
+use self::{
+    events::{Event, Timing},
+    scenario::Scenario,
+    side::Side,
+};
 use crate::{
     Fixture,
     applications::create_datacenter,
@@ -48,8 +52,10 @@ const MEMBER_LABEL: &str = "twin.test/datacenter";
 const CALLER: &str = "web";
 const DENIED_CALLER: &str = "intruder";
 const CALLS_PER_SECOND: u32 = 10;
-/// How exactly polling shows when a pod has become ready.
-const POLLING_ERROR: Duration = seconds(5);
+/// Kubernetes rounds the time of a condition down to this unit.
+const CONDITION_UNIT: Duration = seconds(1);
+/// How long CoreDNS caches the addresses of a headless Service, as `node/conf/Corefile.in` sets it.
+const DNS_CACHE: Duration = seconds(2);
 const FULL_SEEDS: u64 = 50;
 /// A seed mostly waits for pods.
 const CONCURRENT_SEEDS: usize = 3;
@@ -223,12 +229,11 @@ fn compare(twins: &[Side<'_>; 2], event: Event) -> Outcome<Option<String>> {
     }
 
     let [in_mesh, in_plain] = on_both(twins, |side| {
-        event.apply(side)?;
-        let ready = Instant::now();
-        side.wait_until_it_serves().map(|()| ready)
+        let timing = event.apply(side)?;
+        side.wait_until_it_serves().map(|()| timing)
     });
     let tallies = loads.into_iter().map(|load| Tally::parse(&load.stop(harness)?)).collect::<Outcome<Vec<_>>>()?;
-    let plain_ready = in_plain.map_err(|error| format!("{event:?} fails without the mesh: {error}"))?;
+    let plain_timing = in_plain.map_err(|error| format!("{event:?} fails without the mesh: {error}"))?;
 
     let (meshed_calls, plain_calls, denied_calls) = (&tallies[0], &tallies[1], &tallies[2]);
     harness.log(&format!("{event:?}: {}: {meshed_calls}; plain: {plain_calls}", meshed.namespace));
@@ -236,23 +241,39 @@ fn compare(twins: &[Side<'_>; 2], event: Event) -> Outcome<Option<String>> {
         return Ok(Some(format!("the denied caller was served: {:?}", denied_calls.responses)));
     }
 
-    let meshed_ready = match in_mesh {
-        Ok(ready) => ready,
+    let meshed_timing = match in_mesh {
+        Ok(timing) => timing,
         Err(evidence) => return Ok(Some(evidence)),
     };
 
-    // An outage of both twins lasts until a new pod is ready, and a meshed pod first starts its sidecar.
-    let lag = meshed_ready.saturating_duration_since(plain_ready) + POLLING_ERROR;
-    let [meshed_failures, plain_failures] =
-        [meshed_calls, plain_calls].map(|calls| calls.failures.iter().map(|(count, _)| count).sum::<usize>());
-    // A plain client tries the next address of a headless Service, but its sidecar has accepted the first.
-    let dials_a_closed_port = event == Event::Resize && meshed.scenario.service_type == "headless";
-    let margin =
-        if plain_failures == 0 && !dials_a_closed_port { 0 } else { (lag * CALLS_PER_SECOND).as_secs() as usize };
-    if meshed_failures > plain_failures + margin && !event.may_fail_calls(meshed) {
-        return Ok(Some(format!("more calls failed in the mesh: {meshed_calls}")));
+    let outage = allowed_outage(meshed.scenario, event, [meshed_timing, plain_timing], plain_calls);
+    let allowed = plain_calls.failed() + (outage * CALLS_PER_SECOND).as_secs() as usize;
+    if allowed > 0 {
+        harness.log(&format!("{event:?}: {}: {allowed} calls may fail", meshed.namespace));
+    }
+    if meshed_calls.failed() > allowed {
+        return Ok(Some(format!("more than {allowed} calls failed in the mesh: {meshed_calls}")));
     }
     Ok(None)
+}
+
+/// How much longer calls may fail in the mesh than without it.
+fn allowed_outage(scenario: &Scenario, event: Event, [meshed, plain]: [Timing; 2], plain_calls: &Tally) -> Duration {
+    if let Event::Sidecar(mishap, circumstance) = event {
+        return meshed.denied + mishap.allowed_outage(scenario, circumstance);
+    }
+
+    let is_headless = scenario.service_type == "headless";
+    // A plain client tries the next address of a headless Service, but its sidecar has accepted the first.
+    let dials_a_closed_port = event == Event::Resize && is_headless;
+    if plain_calls.failed() == 0 && !dials_a_closed_port {
+        return Duration::ZERO;
+    }
+
+    // An outage of both twins lasts until a new pod is ready, and a meshed pod first starts its sidecar.
+    let lag = (meshed.until_ready + CONDITION_UNIT).saturating_sub(plain.until_ready);
+    // The two names expire from the cache at different times.
+    if is_headless { lag + DNS_CACHE } else { lag }
 }
 
 fn on_both<'a, T: Send>(twins: &[Side<'a>; 2], step: impl Fn(&Side<'a>) -> Outcome<T> + Sync) -> [Outcome<T>; 2] {

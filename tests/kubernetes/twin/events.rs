@@ -1,13 +1,14 @@
 //! What happens to a workload. For Flagger, Argo Rollouts and Velero, these are their writes to the API server.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
     DATACENTERS, DENIED_CALLER, INSIDE,
     scenario::{HANDOVER_SECONDS, Handler, NAME},
-    side::{SETTLE_LIMIT, Side, is_ready},
+    side::{SETTLE_LIMIT, Side, is_ready, ready_since},
     sidecar::{Circumstance, Mishap},
 };
 use crate::{
@@ -34,37 +35,39 @@ pub(super) enum Event {
     Sidecar(Mishap, Circumstance),
 }
 
-impl Event {
-    /// Whether calls may fail in the mesh alone. docs/reference/sidecar-restarts.md has these limits.
-    pub(super) fn may_fail_calls(self, side: &Side<'_>) -> bool {
-        match self {
-            // Without another replica behind the dialled address, no sidecar takes the call.
-            Self::Sidecar(Mishap::Upgrade, Circumstance::Ordinary | Circumstance::WithoutServers) => {
-                side.scenario.replicas() == 1 || side.scenario.service_type == "headless"
-            }
-            // A crash or a hang loses the calls that the sidecar holds, and the test's own deny fails the others.
-            Self::Sidecar(..) => true,
-            _ => false,
-        }
-    }
+/// The course of an event in one twin.
+#[derive(Clone, Copy)]
+pub(super) struct Timing {
+    /// From the event's start until the last pod became ready. Zero if all stayed ready.
+    pub(super) until_ready: Duration,
+    /// How long the event itself denied the allowed caller.
+    pub(super) denied: Duration,
+}
 
+impl Event {
     /// Returns once the workload has settled again.
-    pub(super) fn apply(self, side: &Side<'_>) -> Outcome {
+    pub(super) fn apply(self, side: &Side<'_>) -> Outcome<Timing> {
         let pods = side.wait_for_pods(side.scenario.replicas())?;
         let first = Pod::read(&pods[0])?;
 
+        let began = Timestamp::now();
+        let mut denied = Duration::ZERO;
         match self {
-            Self::Rollout => roll_out(side),
-            Self::Canary => promote(side, "primary", &json!({"app": format!("{NAME}-primary")}), Some("canary")),
-            Self::BlueGreen => promote(side, "preview", &json!({"app": NAME, REVISION_LABEL: "green"}), None),
-            Self::Eviction => evict(side, &first),
-            Self::Resize => resize(side, &first),
-            Self::DebugCopy => copy(side, &first),
-            Self::Restore { datacenter } => restore(side, pods, DATACENTERS[datacenter]),
-            Self::Sidecar(mishap, circumstance) => mishap.apply(side, &pods, circumstance),
-        }?;
+            Self::Rollout => roll_out(side)?,
+            Self::Canary => promote(side, "primary", &json!({"app": format!("{NAME}-primary")}), Some("canary"))?,
+            Self::BlueGreen => promote(side, "preview", &json!({"app": NAME, REVISION_LABEL: "green"}), None)?,
+            Self::Eviction => evict(side, &first)?,
+            Self::Resize => resize(side, &first)?,
+            Self::DebugCopy => copy(side, &first)?,
+            Self::Restore { datacenter } => restore(side, pods, DATACENTERS[datacenter])?,
+            Self::Sidecar(mishap, circumstance) => denied = mishap.apply(side, &pods, circumstance)?,
+        }
 
-        side.wait_for_pods(side.scenario.replicas()).map(drop)
+        let mut last_ready = began;
+        for pod in side.wait_for_pods(side.scenario.replicas())? {
+            last_ready = last_ready.max(ready_since(&pod)?);
+        }
+        Ok(Timing { until_ready: last_ready.duration_since(began).unsigned_abs(), denied })
     }
 }
 

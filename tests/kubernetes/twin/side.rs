@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
@@ -32,9 +33,18 @@ pub(super) fn namespace(name: &str, datacenter: Option<&str>) -> Value {
 }
 
 pub(super) fn is_ready(pod: &Value) -> bool {
-    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-    pod["metadata"]["deletionTimestamp"].is_null()
-        && conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    pod["metadata"]["deletionTimestamp"].is_null() && ready_condition(pod).is_some()
+}
+
+/// The second in which a ready pod last became ready.
+pub(super) fn ready_since(pod: &Value) -> Outcome<Timestamp> {
+    let time = ready_condition(pod).and_then(|condition| condition["lastTransitionTime"].as_str()?.parse().ok());
+    time.ok_or_else(|| format!("the pod's condition Ready has no time: {}", pod["status"]))
+}
+
+fn ready_condition(pod: &Value) -> Option<&Value> {
+    let conditions = pod["status"]["conditions"].as_array()?;
+    conditions.iter().find(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 impl<'a> Side<'a> {

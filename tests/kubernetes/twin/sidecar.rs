@@ -1,12 +1,26 @@
 //! What happens to a sidecar alone. The plain twin has none, so nothing happens to it.
 
+use std::time::{Duration, Instant};
+
 use serde_json::{Value, json};
 
-use super::{CALLER, DENIED_CALLER, INSIDE, scenario::NAME, side::Side};
+use super::{
+    CALLER, DENIED_CALLER, INSIDE,
+    scenario::{NAME, Scenario},
+    side::Side,
+};
 use crate::{harness::Outcome, manifests, plugin, seconds, sidecars::container::SidecarContainer};
 
 /// Another name of the sidecars' image.
 pub(super) const NEXT_IMAGE: &str = "ci.local/lictor:twin";
+
+// docs/reference/sidecar-restarts.md states these times.
+/// From a sidecar's exit until its successor serves.
+const RESTART: Duration = seconds(15);
+/// From a hang until the liveness probe has failed.
+const HANG_DETECTION: Duration = seconds(20);
+/// The steps of an upgrade in which a sidecar without long requests refuses mesh connections.
+const WIND_DOWN: Duration = seconds(7);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Mishap {
@@ -24,10 +38,25 @@ pub(super) enum Circumstance {
 }
 
 impl Mishap {
-    /// Returns once the first of `pods` serves with another sidecar.
-    pub(super) fn apply(self, side: &Side<'_>, pods: &[Value], circumstance: Circumstance) -> Outcome {
+    /// How long calls may fail in the mesh alone.
+    pub(super) fn allowed_outage(self, scenario: &Scenario, circumstance: Circumstance) -> Duration {
+        let has_other_replica = scenario.replicas() > 1 && scenario.service_type != "headless";
+
+        match self {
+            // A pod without servers goes on denying until it has reached one again.
+            _ if circumstance == Circumstance::AfterDeny => RESTART,
+            Self::Crash => RESTART,
+            Self::Hang => HANG_DETECTION + RESTART,
+            Self::Upgrade if has_other_replica => Duration::ZERO,
+            // No other sidecar takes a call to the dialled address, and the command upgrades every pod.
+            Self::Upgrade => (WIND_DOWN + RESTART) * scenario.replicas() as u32,
+        }
+    }
+
+    /// Waits until the first of `pods` serves with another sidecar. Returns how long the allowed caller was denied.
+    pub(super) fn apply(self, side: &Side<'_>, pods: &[Value], circumstance: Circumstance) -> Outcome<Duration> {
         if side.datacenter.is_none() {
-            return Ok(());
+            return Ok(Duration::ZERO);
         }
 
         let Side { harness, caller, .. } = side;
@@ -37,6 +66,7 @@ impl Mishap {
         harness.wait_for_response(caller, &url, "")?;
 
         let replace = || self.inflict(side, &sidecar).and_then(|()| sidecar.wait_for_successor(harness).map(drop));
+        let mut denied = Duration::ZERO;
         match circumstance {
             Circumstance::Ordinary => replace()?,
             Circumstance::WithoutServers => {
@@ -45,6 +75,7 @@ impl Mishap {
                 })?;
             }
             Circumstance::AfterDeny => {
+                let began = Instant::now();
                 deny_both_callers(side)?;
                 harness.wait_for_failure(caller, &url, "")?;
 
@@ -56,10 +87,12 @@ impl Mishap {
                     }
                 })?;
                 side.apply(side.intentions())?;
+                denied = began.elapsed();
             }
         }
 
-        harness.eventually("the pod to serve again", seconds(60), || harness.get(caller, &url, &[]).map(drop))
+        harness.eventually("the pod to serve again", seconds(60), || harness.get(caller, &url, &[]))?;
+        Ok(denied)
     }
 
     fn inflict(self, side: &Side<'_>, sidecar: &SidecarContainer) -> Outcome {
