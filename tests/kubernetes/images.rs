@@ -38,6 +38,11 @@ impl LictorImage {
         Ok(Self { name: name.to_owned(), archive: Some(archive) })
     }
 
+    /// Whether `cargo xtask package` has built it, and so optimised it.
+    pub(crate) fn is_packaged(&self) -> bool {
+        self.archive.is_some()
+    }
+
     /// The argument of `helm --set` that selects this image.
     pub(crate) fn helm_values(&self) -> Outcome<String> {
         let (repository, tag) = self.name.rsplit_once(':').ok_or_else(|| format!("image {} has no tag", self.name))?;

@@ -21,10 +21,15 @@ use self::probes::{Clients, Results};
 use self::scenario::{Acls, DONE, Event, Feature, Scenario, Tls};
 use super::setup::{self, Guide, shell};
 use crate::harness::{CONTROL_PLANE_NODE, Harness, Outcome};
+use crate::images::LictorImage;
 use crate::reports::seeds;
 use crate::{Fixture, seconds};
 
 const SEEDS: u64 = 20;
+/// The longest interruption of writes, in seconds, that docs/reference/adopt.md sets as the goal.
+const GOAL: f64 = 15.0;
+/// Declares that `LICTOR_BINARY` is a release build, which the binary itself does not report.
+const RELEASE_BUILD: &str = "LICTOR_RELEASE_BUILD";
 /// The differences that a failure shows.
 const SHOWN: usize = 40;
 
@@ -58,11 +63,19 @@ pub(crate) fn no_client_notices(Fixture { harness, .. }: &Fixture) -> Outcome {
     Ok(())
 }
 
-/// Reports the interruption, and sets no limit on it: that depends on the build and the machine.
+/// Reports the interruption. A release build must meet the goal.
 pub(crate) fn hundred_thousand_keys_move(Fixture { harness, .. }: &Fixture) -> Outcome {
     let gap = run(harness, &Chart::from_env()?, &Guide::current(harness)?, &Scenario::plain(100_000))?;
 
     harness.log(&format!("summary: with 100,000 keys at one server, writes stopped for {gap:.1} s at a ClusterIP"));
+
+    let is_release_build = LictorImage::from_env()?.is_packaged() || std::env::var_os(RELEASE_BUILD).is_some();
+    if !is_release_build {
+        // Unoptimised code takes much longer to import and compare the keys.
+        harness.log(&format!("summary: the goal of {GOAL} s is not checked without a release build"));
+    } else if gap > GOAL {
+        return Err(format!("writes stopped for {gap:.1} s, but the goal is at most {GOAL} s"));
+    }
     Ok(())
 }
 
