@@ -183,6 +183,15 @@ impl RaftOperations {
             return Ok(Report::Standing(PeerStatus::Member));
         }
 
+        // The caller would rejoin, but this cluster has never removed a server. It is that of an emptied founder, or of
+        // an old copy of one, which has the caller's cluster ID too.
+        if self.consensus.has_first_membership() {
+            return Err(ApiError::failed(format!(
+                "the server {id} was never a member of this cluster: if this server has lost its data, restart it with \
+                 an empty data directory, with retry_join and without bootstrap"
+            )));
+        }
+
         // A released server would join next, unless a probe shows it another cluster ID than its own.
         self.cluster_id()?;
         Ok(Report::Standing(PeerStatus::Stranger))

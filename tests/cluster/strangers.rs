@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use lictor_tests::process::{START_LIMIT, next_address};
+use lictor_tests::released::V0_6_0;
 use lictor_tests::{Agent, eventually};
 use serde_json::Value;
 
@@ -102,6 +103,32 @@ async fn insecure_majority_outlasts_an_emptied_server_with_bootstrap() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secure_majority_outlasts_an_emptied_server_with_bootstrap_expect_1_and_its_old_id() {
     majority_outlasts_a_second_bootstrap(&[], &["-bootstrap-expect=1", NODE_ID]).await;
+}
+
+/// The other servers still run the earlier release, as they can during an upgrade.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.6.0"]
+async fn majority_of_0_6_0_does_not_exit_beside_an_emptied_server() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let home = directory.path();
+    let [mut first, mut second, mut third] = three_servers(home, &["-insecure"], &["-bootstrap"]).await;
+    for agent in [&mut second, &mut third] {
+        agent.kill();
+        agent.use_binary(&V0_6_0.binary());
+        agent.start();
+        until_three_vote(agent, &first).await;
+    }
+
+    third.pause(true);
+    empty(home, &mut first);
+    first.start();
+    tokio::time::sleep(LEADERLESS_FOR).await;
+    third.pause(false);
+
+    assert_eq!(second.ended(), None);
+    let client = second.client();
+    eventually("the majority has its data", START_LIMIT, || client.get_bytes("/v1/kv/before", &[("consistent", "")]))
+        .await;
 }
 
 /// The operator gives servers the addresses of all, and `bootstrap_expect = 0` once they have had a leader.

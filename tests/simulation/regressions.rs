@@ -78,7 +78,7 @@ fn follower_restored_from_a_backup_rejoins_as_a_new_server() {
 fn no_stranger_harms_the_majority() {
     let seeds = match number("LICTOR_SEED") {
         Some(seed) => seed..=seed,
-        None => 1..=number("LICTOR_SEEDS").unwrap_or(lictor_tests::sized(3, STRANGER_SEEDS)),
+        None => 1..=number("LICTOR_SEEDS").unwrap_or(lictor_tests::sized(4, STRANGER_SEEDS)),
     };
 
     let mut problems = Vec::new();

@@ -90,6 +90,11 @@ impl Consensus {
         self.inner.metrics.borrow_watched().membership_config.membership().into()
     }
 
+    /// Whether the membership is still the one with which the cluster was bootstrapped.
+    pub(crate) fn has_first_membership(&self) -> bool {
+        self.inner.metrics.borrow_watched().membership_config.log_id().is_some_and(|log_id| log_id.index() == 0)
+    }
+
     /// Records a server's self-reported address, which is dialed when its Raft address fails.
     pub fn told(&self, id: ServerId, address: &str) {
         self.inner.links.address_overrides.report(id, address);

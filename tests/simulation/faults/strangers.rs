@@ -7,8 +7,13 @@ use std::time::Duration;
 
 use lictor_runtime::Rng;
 
-use super::{CLIENTS_MOST, Nemesis, PRECONDITION_TIMEOUT, within};
+use super::{CHANGE_LIMIT, CLIENTS_MOST, Nemesis, PRECONDITION_TIMEOUT, within};
+use crate::run::writable_at;
 use crate::servers::{Launch, Loss, SERVERS, Servers, address};
+
+/// How often a stranger with data has started before, and how many writes it took each time.
+const LIVES_MOST: u64 = 6;
+const WRITES_MOST: u64 = 200;
 
 /// What the stranger has on its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,12 +89,11 @@ impl Nemesis {
             Data::Empty => {}
             // `node_id` has no effect with other flags.
             Data::EmptyWithNodeId => launch = Launch { node_id: member_id.parse().ok(), ..Launch::ALONE },
-            Data::Foreign => {
-                self.launch(strangers, server, Launch::ALONE).await;
-                self.millis(100, 500).await;
-                strangers.kill(server, Loss::None, false);
+            Data::Foreign => self.run_alone(strangers, server).await,
+            Data::FirstCopy => {
+                strangers.restore(server, self.servers.first_copy().expect("it was drawn"));
+                self.run_alone(strangers, server).await;
             }
-            Data::FirstCopy => strangers.restore(server, self.servers.first_copy().expect("it was drawn")),
         }
 
         if self.talk {
@@ -100,6 +104,19 @@ impl Nemesis {
         // A new cluster then has a leader long before it has applied its ID.
         if self.rng.below(2) == 0 {
             strangers.slow_disk(server, Duration::from_millis(self.rng.below(1_500)));
+        }
+    }
+
+    /// Gives the stranger a past of its own. Its term and its log may then be ahead of the majority's.
+    async fn run_alone(&self, strangers: &Servers, server: usize) {
+        for _ in 0..=self.rng.below(LIVES_MOST) {
+            self.launch(strangers, server, Launch::ALONE).await;
+            for _ in 0..self.rng.below(WRITES_MOST) {
+                if let Err(error) = writable_at(strangers, &[server], CHANGE_LIMIT).await {
+                    return self.broken.lock().push(error);
+                }
+            }
+            strangers.kill(server, Loss::None, false);
         }
     }
 
