@@ -1,9 +1,8 @@
 //! Sends each generated message directly and through a pair, and compares what the application and the client saw.
 //!
 //! Requests go to real servers. Responses come from a scripted server and go to curl. A difference fails unless
-//! `differential/allowed_differences.txt` lists it. `LICTOR_MESSAGE=SEED` replays one message.
-//!
-//! Other seeds than the fixed ones, or `LICTOR_MESSAGES` above 5,000, can find the faults in `known-faults.md`.
+//! `differential/allowed_differences.txt` lists it. `LICTOR_MESSAGE=SEED` replays one message, or
+//! `LICTOR_MESSAGES` from that one on.
 
 mod client;
 mod curl;
@@ -20,11 +19,22 @@ use crate::servers::{DIRECT_SOURCE, Family, Server};
 use grammar::{FIRST_PLAIN_SEED, Grammar};
 use outcome::{Allowed, Outcome};
 
+/// Seeds that once failed. A change of the fragments gives each another message, and then needs new seeds here.
+const PINNED: [u64; 9] = [
+    5_089, 26_597, // a request line without a version
+    13_654, // `#` in a query
+    59_032, // `#` before a query
+    57_858, // HTTP/1.0 without `Host`, after an empty line
+    59_647, // a half-close within the head
+    41_050, // no space before the version
+    8_698, 17_008, // an empty line after an interim response
+];
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_see_the_same_requests_through_a_pair() {
     let failures = join_all([Family::Nginx, Family::Node, Family::Gunicorn, Family::Go].map(compare_requests)).await;
     assert_none(&failures.concat());
-    println!("summary: {} requests to each of 4 servers, directly and through a pair", seeds().count());
+    println!("summary: {} requests to each of 4 servers, directly and through a pair", seeds().len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,7 +43,7 @@ async fn curl_sees_the_same_responses_through_a_pair() {
     let server = curl::ScriptedServer::start(grammar.clone()).await;
     let pair = Pair::start(server.address, "http", &[]).await;
     let mut failures = Vec::new();
-    for batch in seeds().collect::<Vec<_>>().chunks(100) {
+    for batch in seeds().chunks(100) {
         let outcomes = curl::fetch(server.address, batch).into_iter().zip(curl::fetch(pair.upstream, batch));
         for (&seed, (direct, proxied)) in batch.iter().zip(outcomes) {
             // The first message consists of the defaults.
@@ -42,7 +52,7 @@ async fn curl_sees_the_same_responses_through_a_pair() {
         }
     }
     assert_none(&failures);
-    println!("summary: {} responses to curl, directly and through a pair", seeds().count());
+    println!("summary: {} responses to curl, directly and through a pair", seeds().len());
 }
 
 async fn compare_requests(family: Family) -> Vec<String> {
@@ -64,19 +74,20 @@ async fn compare_requests(family: Family) -> Vec<String> {
         failures.extend(allowed.reject(&format!("{family:?}"), seed, &message, differences));
     }
     // A broken server would refuse everything both ways, without a difference.
-    assert!(accepted >= seeds().count() / 3, "{family:?} accepted only {accepted} requests");
-    println!("{family:?} accepted {accepted} of {} requests", seeds().count());
+    assert!(accepted >= seeds().len() / 3, "{family:?} accepted only {accepted} requests");
+    println!("{family:?} accepted {accepted} of {} requests", seeds().len());
     failures
 }
 
-/// The seeds of this run: the requested number, and a quarter more of mostly valid messages.
-fn seeds() -> impl Iterator<Item = u64> {
-    if let Some(seed) = setting("LICTOR_MESSAGE") {
-        return (seed..seed + 1).chain(0..0);
+/// The seeds of this run: the pinned ones, the requested number, and a quarter more of mostly valid messages.
+fn seeds() -> Vec<u64> {
+    let count = setting("LICTOR_MESSAGES");
+    if let Some(first) = setting("LICTOR_MESSAGE") {
+        return (first..first + count.unwrap_or(1)).collect();
     }
 
-    let count = setting("LICTOR_MESSAGES").unwrap_or(sized(400, 5_000));
-    (0..count).chain(FIRST_PLAIN_SEED..FIRST_PLAIN_SEED + count / 4)
+    let count = count.unwrap_or(sized(400, 5_000));
+    PINNED.into_iter().chain(0..count).chain(FIRST_PLAIN_SEED..FIRST_PLAIN_SEED + count / 4).collect()
 }
 
 #[track_caller]

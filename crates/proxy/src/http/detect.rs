@@ -102,7 +102,17 @@ fn classify(bytes: &[u8]) -> Option<bool> {
     if line.windows(5).any(|part| part == b"HTTP/") || bytes.len() > LINE_MAX {
         return Some(true);
     }
-    (line.len() < start.len()).then_some(false)
+    (line.len() < start.len()).then(|| lacks_only_a_version(line))
+}
+
+/// Whether `line` is a method and a path or URL. Some servers take that for HTTP/0.9, and serve it without headers, and
+/// so without the caller's identity.
+fn lacks_only_a_version(line: &[u8]) -> bool {
+    let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    let (Some(method), Some(target), None) = (words.next(), words.next(), words.next()) else { return false };
+
+    let is_target = [&b"/"[..], b"http://", b"https://"].iter().any(|prefix| target.starts_with(prefix));
+    is_target && METHODS.iter().any(|name| name.as_bytes() == method)
 }
 
 #[cfg(test)]
@@ -135,7 +145,11 @@ mod tests {
             (b"HTTP/1.1 200 OK\r\n", Some(false)),
             (b"", None),
             (b"GET /unfinis", None),
+            (b"GET /items\r\n", Some(true)),
+            (b"GET  http://api/\n", Some(true)),
             (b"GET key\r\n", Some(false)),
+            (b"get /key\r\n", Some(false)),
+            (b"OPTIONS / RTSP/1.0\r\n", Some(false)),
             (b"*1\r\n$4\r\nPING\r\n", Some(false)),
             (b"\x16\x03\x01", Some(false)),
             (b"\0\0\0\x08\x04\xd2\x16\x2f", Some(false)),

@@ -14,6 +14,7 @@ use lictor_proxy_config::Protocol;
 
 use super::exchange::Client;
 use super::failure::Failure;
+use super::target;
 use crate::head::{Head, Headers, Name, Value};
 pub(crate) use crate::request_field::{METHODS, is_grpc, scheme};
 
@@ -159,8 +160,11 @@ fn check_request_line(head: &Head) -> Result<(), Failure> {
 }
 
 /// Restricts an accepted request to what rules can check: its method is in uppercase, which many applications convert
-/// it to, and it offers no upgrade but WebSocket and `upgrades`. An entry without a version stands for all.
+/// it to, its query has no `#`, and it offers no upgrade but WebSocket and `upgrades`. An entry without a version stands
+/// for all.
 pub(crate) fn restrict(head: &mut Head, upgrades: &[String]) -> Result<(), Failure> {
+    target::leave_ambiguous_query_encoded(head);
+
     if is_other_upgrade(head) {
         let is_listed = |name: &str| upgrades.iter().any(|it| it.eq_ignore_ascii_case(name));
         let is_allowed = |offer: &&str| {

@@ -14,17 +14,22 @@ pub(crate) struct Original {
     query: (Vec<u8>, Vec<u8>),
 }
 
-/// Percent-encodes what `Uri` rejects in `target`, and drops its fragment. `None` if it has no such byte.
+/// Percent-encodes what `Uri` rejects or would drop in `target`, and removes a fragment that follows its path. `None` if
+/// it has no such byte.
 pub(super) fn encode(target: &[u8]) -> Option<(Vec<u8>, Original)> {
-    if str::from_utf8(target).is_ok() && !target.iter().any(|byte| b"\"<>`".contains(byte)) {
+    if str::from_utf8(target).is_ok() && !target.iter().any(|byte| b"\"#<>`".contains(byte)) {
         return None;
     }
-    let target = target.split(|byte| *byte == b'#').next()?;
-    let (before, query) = target.split_at(target.iter().position(|byte| *byte == b'?').unwrap_or(target.len()));
+
+    // Servers disagree on a path with `#`, which intentions must read as they do. In a query, it is the application's data.
+    let (before, rest) = target.split_at(target.iter().position(|byte| b"?#".contains(byte)).unwrap_or(target.len()));
+    let query = if rest.starts_with(b"?") { rest } else { &[] };
+
     // In a URL, the path begins at the third slash.
     let mut slashes = (0..before.len()).filter(|at| before[*at] == b'/');
     let start = if before.starts_with(b"/") { 0 } else { slashes.nth(2).unwrap_or(before.len()) };
     let (origin, path) = before.split_at(start);
+
     let pair = |part: &[u8], rejected: &[u8]| {
         let (mut encoded, is_part_utf8) = (Vec::new(), str::from_utf8(part).is_ok());
         for byte in part {
@@ -36,9 +41,19 @@ pub(super) fn encode(target: &[u8]) -> Option<(Vec<u8>, Original)> {
         }
         (encoded, part.to_vec())
     };
-    let original = Original { path: pair(path, b"<>`"), query: pair(query.get(1..).unwrap_or_default(), b"\"<>") };
+    let original = Original { path: pair(path, b"<>`"), query: pair(query.get(1..).unwrap_or_default(), b"\"#<>") };
     let encoded = [origin, &original.path.0, query.get(..1).unwrap_or_default(), &original.query.0].concat();
     Some((encoded, original))
+}
+
+/// Leaves a query with `#` encoded. Some servers drop the rest of such a query, and would then act on another one than an
+/// authorizer has seen.
+pub(super) fn leave_ambiguous_query_encoded(head: &mut Head) {
+    if let Some(Original { query: (encoded, received), .. }) = head.extensions.get_mut()
+        && received.contains(&b'#')
+    {
+        received.clone_from(encoded);
+    }
 }
 
 /// The path as the next hop gets it.

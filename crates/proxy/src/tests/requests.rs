@@ -82,7 +82,7 @@ async fn slow_or_odd_request_line_gets_the_callers_identity() {
 #[tokio::test]
 async fn connection_that_passes_as_tcp_cannot_forge_an_identity() {
     let mesh = Mesh::start(Protocol::Http, 1).await;
-    for (start, end) in [("PROP", "FIND / HTTP/1.1\r\n"), ("GET /\r\n", ""), ("\x01 / HTTP/1.1\r\n", "")] {
+    for (start, end) in [("PROP", "FIND / HTTP/1.1\r\n"), ("GET / x\r\n", ""), ("\x01 / HTTP/1.1\r\n", "")] {
         let (mut client, mut application) = (mesh.send(start).await, mesh.accept().await);
         read(&mut application, start).await;
         write(&mut client, &format!("{end}{FORGED}")).await;
@@ -94,6 +94,12 @@ async fn connection_that_passes_as_tcp_cannot_forge_an_identity() {
         let _client = mesh.send(&other).await;
         assert_eq!(read(&mut mesh.accept().await, &other).await, other);
     }
+}
+
+#[tokio::test]
+async fn request_line_without_a_version_gets_400() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    assert_refused(&mesh, "GET /items\r\n", 400, "METHOD TARGET HTTP/1.x").await;
 }
 
 #[tokio::test]
@@ -118,7 +124,9 @@ async fn unescaped_target_arrives_unchanged_and_is_authorized_as_sent() {
         (b"/q?query=up{job=\"a\"}&b=%22", "/q?query=up{job=\"a\"}&b=%22"),
         (b"/<a>/`b`", "/<a>/`b`"),
         (b"/caf\xe9?\xff", "/caf\u{e9}?\u{ff}"),
-        (b"/a/../b?<#c", "/b?<"),
+        (b"/a/../b?<", "/b?<"),
+        (b"/a?color=#fff", "/a?color=%23fff"),
+        (b"/a#b?c", "/a"),
         (b"http://web/<?>", "/<?>"),
         (b"/plain", "/plain"),
     ] {
@@ -126,6 +134,15 @@ async fn unescaped_target_arrives_unchanged_and_is_authorized_as_sent() {
         assert_eq!(received(&mesh, &mut client).await.lines().next().unwrap(), format!("GET {expected} HTTP/1.1"));
     }
     assert_refused(&mesh, "GET /<secret> HTTP/1.1\r\nHost: web\r\n\r\n", 403, "access denied").await;
+}
+
+#[tokio::test]
+async fn query_with_a_number_sign_arrives_unchanged_without_rules() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    let line = "GET /a?color=#fff&b=%23 HTTP/1.1\r\n";
+
+    let request = received(&mesh, &mut mesh.send(&format!("{line}Host: web\r\n\r\n")).await).await;
+    assert!(request.starts_with(line), "{request}");
 }
 
 #[tokio::test]
@@ -234,6 +251,16 @@ async fn half_closed_client_gets_its_response() {
         let (response, is_clean) = rest(&mut client).await;
         assert!(is_clean && response.starts_with("HTTP/1.") && response.ends_with("\r\n\r\nok"), "{response}");
     }
+}
+
+#[tokio::test]
+async fn half_closed_client_with_an_incomplete_head_gets_400() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    let mut client = mesh.send("GET / HTTP/1.1\r\nHost: web\r\n").await;
+    client.shutdown().await.unwrap();
+
+    let (response, is_clean) = rest(&mut client).await;
+    assert!(is_clean && response.starts_with("HTTP/1.1 400 ") && response.contains("stopped sending"), "{response}");
 }
 
 #[tokio::test]

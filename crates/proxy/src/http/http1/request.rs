@@ -127,6 +127,10 @@ fn parse(input: &[u8], head_max: usize) -> Result<Option<(usize, ParsedRequest)>
     if target.len() > TARGET_MAX {
         return Err(FIELD_TOO_LARGE);
     }
+    // `Uri` would drop the rest of a query. A rewritten head has no `#`.
+    if target.contains('#') {
+        return Err(INVALID_TARGET);
+    }
 
     let method = Method::from_bytes(request.method.unwrap_or_default().as_bytes()).map_err(|_| INVALID_LINE)?;
     let uri = Uri::try_from(target).map_err(|_| INVALID_TARGET)?;

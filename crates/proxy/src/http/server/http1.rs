@@ -17,6 +17,8 @@ use super::{Closing, HEAD_TIMEOUT, Server, Timer};
 use crate::http::failure::Failure;
 use crate::http::http1::{self, Decoder, Framing, ParsedRequest, RequestParser};
 
+const INCOMPLETE_HEAD: Failure = Failure::BadRequest("the client stopped sending within the request's head");
+
 impl Server {
     /// Serves requests until the connection ends, or until `idle` expires between two of them.
     pub(super) async fn http1(&self, io: Downstream, mut idle: Timer, closing: &mut Closing<'_>) {
@@ -133,6 +135,8 @@ fn poll_request(
 
         match polled {
             Poll::Ready(Ok(true)) => {}
+            // A client that has only shut down its sending side still reads a response.
+            Poll::Ready(Ok(false)) if !io.stream.peeked().is_empty() => break INCOMPLETE_HEAD,
             Poll::Ready(_) => return Poll::Ready(None),
             Poll::Pending if io.stream.peeked().is_empty() => return Poll::Pending,
             Poll::Pending => {
