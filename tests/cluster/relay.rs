@@ -7,7 +7,7 @@ use lictor_tests::dns::srv_ports;
 use lictor_tests::http::{self, Response};
 use lictor_tests::namespaces::Namespaces;
 use lictor_tests::process::lictor;
-use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0};
+use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
@@ -308,6 +308,12 @@ async fn server_of_0_4_0_on_the_way_relays() {
 #[ignore = "left to --full: needs the binary of release 0.5.0"]
 async fn server_of_0_5_0_on_the_way_relays() {
     released_server_relays(V0_5_0, "relay::server_of_0_5_0_on_the_way_relays").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.6.0"]
+async fn server_of_0_6_0_on_the_way_relays() {
+    released_server_relays(V0_6_0, "relay::server_of_0_6_0_on_the_way_relays").await;
 }
 
 async fn released_server_relays(release: Release, test: &str) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
-use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0};
+use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
@@ -83,6 +83,12 @@ async fn three_servers_upgrade_from_0_5_0_under_writes_without_reporting_diverge
     upgrade_under_writes(V0_5_0).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.6.0"]
+async fn three_servers_upgrade_from_0_6_0_under_writes_without_reporting_divergence() {
+    upgrade_under_writes(V0_6_0).await;
+}
+
 async fn upgrade_under_writes(release: Release) {
     let old = release.binary();
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -115,11 +121,11 @@ async fn upgrade_under_writes(release: Release) {
         // The history begins once the last server has it.
         let page = servers[0].client().get_json::<Value>("/v1/changes", &[("kind", "kv")]).await;
         let has_changes = page.as_ref().is_ok_and(|(page, _)| page["Changes"][0].is_object());
-        assert_eq!(has_changes, upgraded == 2 || [V0_4_0, V0_5_0].contains(&release), "{page:?}");
+        assert_eq!(has_changes, upgraded == 2 || [V0_4_0, V0_5_0, V0_6_0].contains(&release), "{page:?}");
 
         // So do large entries.
         let large = crate::call(&servers[0], "PUT /v1/kv/large", &"v".repeat(1_500_000)).await;
-        assert_eq!(large.status, if upgraded == 2 { 200 } else { 413 }, "{}", large.body);
+        assert_eq!(large.status, if upgraded == 2 || release == V0_6_0 { 200 } else { 413 }, "{}", large.body);
     }
     assert_eq!(writers.journal.failures(), Vec::<String>::new());
     let acknowledged = writers.stop().await;

@@ -25,7 +25,7 @@ mod web_ui;
 use std::path::PathBuf;
 
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
-use lictor_tests::released::{V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0};
+use lictor_tests::released::{V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0};
 use lictor_tests::{TestCluster, eventually, tools};
 use serde_json::Value;
 
@@ -195,6 +195,13 @@ async fn proxies_of_0_4_0_and_current_ones_route_each_others_requests() {
 async fn proxies_of_0_5_0_and_current_ones_route_each_others_requests() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     http_mesh::run_mixed(&V0_5_0.binary(), directory.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.6.0"]
+async fn proxies_of_0_6_0_and_current_ones_route_each_others_requests() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    http_mesh::run_mixed(&V0_6_0.binary(), directory.path()).await;
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0};
+use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0};
 use lictor_tests::{sized, skipped, tools};
 use serde_json::Value;
 
@@ -196,6 +196,12 @@ fn sidecars_follow_servers_of_0_5_0() {
 }
 
 #[test]
+#[ignore = "needs the binary of 0.6.0"]
+fn sidecars_follow_servers_of_0_6_0() {
+    check_mix(V0_6_0, &V0_6_0.binary(), &binary("LICTOR_BINARY"));
+}
+
+#[test]
 #[ignore = "needs the binary of 0.1.0"]
 fn sidecars_of_0_1_0_follow_current_servers() {
     check_mix(V0_1_0, &binary("LICTOR_BINARY"), &V0_1_0.binary());
@@ -223,4 +229,10 @@ fn sidecars_of_0_4_0_follow_current_servers() {
 #[ignore = "needs the binary of 0.5.0"]
 fn sidecars_of_0_5_0_follow_current_servers() {
     check_mix(V0_5_0, &binary("LICTOR_BINARY"), &V0_5_0.binary());
+}
+
+#[test]
+#[ignore = "needs the binary of 0.6.0"]
+fn sidecars_of_0_6_0_follow_current_servers() {
+    check_mix(V0_6_0, &binary("LICTOR_BINARY"), &V0_6_0.binary());
 }

@@ -60,7 +60,7 @@ mod writes;
 use std::{cell::OnceCell, time::Duration};
 
 use harness::{CLUSTER, Cluster, Harness};
-use lictor_tests::released::{V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0};
+use lictor_tests::released::{V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0};
 use suite::{Phase, phase};
 
 /// State shared by the phases of a suite.
@@ -132,6 +132,7 @@ fn mesh() {
         phase("sidecar-0.3.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_3_0)).needs(V0_3_0),
         phase("sidecar-0.4.0", 150, |fixture| old_sidecar::talks_with_new_ones(fixture, V0_4_0)).needs(V0_4_0),
         phase("sidecar-0.5.0", 150, |fixture| old_sidecar::talks_with_new_ones(fixture, V0_5_0)).needs(V0_5_0),
+        phase("sidecar-0.6.0", 150, |fixture| old_sidecar::talks_with_new_ones(fixture, V0_6_0)).needs(V0_6_0),
         phase("node-loss", 240, faults::datacenter_survives_node_loss).needs_three_nodes(),
         phase("outage", 420, faults::traffic_outlives_the_control_plane).full_only(),
         UNINSTALL,
@@ -522,10 +523,10 @@ fn upgrade_0_1_0() {
 }
 
 #[test]
-#[ignore = "needs root, a cluster and the binary of release 0.5.0: see tests/kubernetes/README.md"]
-fn upgrade_0_5_0() {
-    let install = phase("release", 500, |fixture| upgrade::install(fixture, V0_5_0));
-    suite::run("upgrade_0_5_0", CLUSTER, &[IMAGES, NODE, install, UPGRADE, OLD_BACKUP, UNINSTALL]);
+#[ignore = "needs root, a cluster and the binary of release 0.6.0: see tests/kubernetes/README.md"]
+fn upgrade_0_6_0() {
+    let install = phase("release", 500, |fixture| upgrade::install(fixture, V0_6_0));
+    suite::run("upgrade_0_6_0", CLUSTER, &[IMAGES, NODE, install, UPGRADE, OLD_BACKUP, UNINSTALL]);
 }
 
 #[test]

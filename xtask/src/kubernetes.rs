@@ -8,7 +8,7 @@ use crate::install;
 use crate::levels::{Context, KUBERNETES, Outcome};
 use crate::libtest::{self, NotRun, Tally};
 use crate::process::{self, run};
-use crate::released::{self, Released, V0_1_0, V0_5_0};
+use crate::released::{self, Released, V0_1_0, V0_5_0, V0_6_0};
 use crate::system::{self, Release};
 use crate::workspace::Workspace;
 
@@ -41,7 +41,7 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("ipv6", "a cluster with IPv6 only; cert-manager").full_only(),
     Suite::new("dual_stack", "a dual-stack cluster; Multus").full_only(),
     Suite::new("upgrade_0_1_0", "`helm upgrade` from release 0.1.0").full_only().uses(&[V0_1_0]),
-    Suite::new("upgrade_0_5_0", "`helm upgrade` from release 0.5.0").full_only().uses(&[V0_5_0]),
+    Suite::new("upgrade_0_6_0", "`helm upgrade` from release 0.6.0").full_only().uses(&[V0_6_0]),
 ];
 
 /// The one other test of that file, which is a level of its own.

@@ -304,7 +304,7 @@ mod tests {
     fn names_after_kubernetes_are_suites_first() {
         assert_eq!(parse("kubernetes mesh").unwrap(), ["kubernetes", "mesh"]);
         assert_eq!(parse("mesh kubernetes").unwrap(), ["mesh kubernetes", ""]);
-        assert_eq!(parse("kubernetes upgrade unit").unwrap(), ["kubernetes unit", "upgrade_0_1_0 upgrade_0_5_0"]);
+        assert_eq!(parse("kubernetes upgrade unit").unwrap(), ["kubernetes unit", "upgrade_0_1_0 upgrade_0_6_0"]);
     }
 
     #[test]
