@@ -10,6 +10,7 @@
 
 mod budget;
 mod credit;
+mod reminder;
 mod rewriter;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 use crate::io::stream::Stream;
 pub(super) use budget::{Budget, edge_window};
 pub(super) use credit::Credit;
+pub(super) use reminder::Reminder;
 pub(super) use rewriter::Rewriter;
 
 /// The window with which a stream starts: the default of HTTP/2.
@@ -51,6 +53,9 @@ pub(super) struct Windows {
     expected: AtomicUsize,
     /// The credit that is still to be sent, by stream.
     updates: Mutex<BTreeMap<u32, u32>>,
+    /// The streams that stand exactly at the end of an earlier window, and how often any has come to stand there.
+    stopped_streams: AtomicUsize,
+    stops: AtomicUsize,
     is_exceeded: AtomicBool,
     connection_task: AtomicWaker,
 }
@@ -86,6 +91,8 @@ impl Windows {
             round_trip: OnceLock::new(),
             expected: AtomicUsize::new(0),
             updates: Mutex::default(),
+            stopped_streams: AtomicUsize::new(0),
+            stops: AtomicUsize::new(0),
             is_exceeded: AtomicBool::new(false),
             connection_task: AtomicWaker::new(),
         })

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::Fuse;
 use h2::server::SendResponse;
-use h2::{Reason, RecvStream, SendStream};
+use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
 use hyper::Request;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::CONTENT_LENGTH;
@@ -35,7 +35,7 @@ use crate::http::http2_body::{Arrivals, Http2Body};
 use crate::http::message::Refused;
 use crate::http::response::{BodyError, ResponseBody};
 use crate::http::send_backlog::SendBacklog;
-use crate::http::window::{self, Credit, H2_WINDOW, Rewriter, edge_window};
+use crate::http::window::{self, Credit, H2_WINDOW, Reminder, Rewriter, edge_window};
 use crate::io::socket;
 use crate::telemetry::metrics::count;
 use crate::telemetry::span::spawn_stream;
@@ -86,11 +86,19 @@ impl Server {
             let handshake = Box::pin(timeout(HEAD_TIMEOUT, builder.handshake(io)));
             let mut connection = handshake.await?.map_err(io::Error::other)?;
             let mut alarms = next_alarm(false);
+            let mut reminder = Reminder::default();
+            let mut pings = None;
             loop {
                 let accepting = poll_fn(|cx| {
                     while let Poll::Ready(accepted) = connection.poll_accept(cx)? {
                         let Some(stream) = accepted else { return Poll::Ready(Ok::<_, h2::Error>(())) };
                         self.begin_stream(stream, &arrivals, watchdog.as_ref().map(Watchdog::open_stream));
+                    }
+
+                    if reminder.poll_due(arrivals.windows(), cx) {
+                        // Only now, because h2 then looks for a ping in each of its polls.
+                        pings = pings.take().or_else(|| connection.ping_pong());
+                        send_ping(pings.as_mut(), cx);
                     }
                     Poll::Pending
                 });
@@ -151,6 +159,15 @@ impl Server {
         }
         io::Error::other(CAUSE)
     }
+}
+
+/// Sends a ping, unless the client has yet to acknowledge the last one.
+fn send_ping(pings: Option<&mut PingPong>, cx: &mut Context<'_>) {
+    let Some(pings) = pings else { return };
+
+    // h2 sends no ping until the last acknowledgement has been taken. Either call also fails once the connection closes.
+    let _ = pings.poll_pong(cx);
+    let _ = pings.send_ping(Ping::opaque());
 }
 
 impl Reply {

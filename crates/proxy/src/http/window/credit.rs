@@ -1,5 +1,6 @@
 //! The window of one stream: what its peer may still send, and when it gets more.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,6 +32,9 @@ pub(in crate::http) struct Credit {
     /// The bytes that wait for the reader.
     unread: usize,
     received: usize,
+    /// The values of `received` at which earlier windows end. An update opens a quarter of a window, so they are few.
+    earlier_ends: VecDeque<usize>,
+    is_stopped: bool,
     /// What the reader has taken of the current window, and for a bulk body since when.
     taken: usize,
     since: Option<Instant>,
@@ -54,6 +58,8 @@ impl Credit {
             remaining: INITIAL,
             unread: 0,
             received: 0,
+            earlier_ends: VecDeque::new(),
+            is_stopped: false,
             taken: 0,
             since: None,
             promise: Promise::default(),
@@ -75,6 +81,7 @@ impl Credit {
         self.received = self.received.saturating_add(bytes);
         self.unread += bytes;
         self.windows.budget.hold(bytes);
+        self.report_stop();
     }
 
     /// Counts bytes that the reader has taken or dropped, and opens the window for them.
@@ -103,6 +110,7 @@ impl Credit {
         // A closed stream must get no frame.
         if self.has_granted {
             self.windows.updates.lock().remove(&self.stream);
+            self.report_stop();
         }
         self.windows.budget.withdraw(&mut self.promise);
         self.windows.expect(self.received.min(self.window.max(SHORT_LINK_MAX)));
@@ -137,9 +145,28 @@ impl Credit {
 
         // A window that has just narrowed gets nothing until the peer has used its surplus.
         if let Some(increment) = self.due() {
+            self.earlier_ends.push_back(self.received + self.remaining);
             self.remaining += increment;
             self.has_granted = true;
             self.windows.grant(self.stream, increment);
+            self.report_stop();
+        }
+    }
+
+    /// Reports to the [`Reminder`](super::Reminder) whether the peer may have overlooked an update.
+    fn report_stop(&mut self) {
+        while self.earlier_ends.front().is_some_and(|end| *end < self.received) {
+            self.earlier_ends.pop_front();
+        }
+
+        let is_stopped = !self.is_closed && self.earlier_ends.front() == Some(&self.received);
+        let was_stopped = std::mem::replace(&mut self.is_stopped, is_stopped);
+        if is_stopped && !was_stopped {
+            self.windows.stopped_streams.fetch_add(1, Ordering::Relaxed);
+            self.windows.stops.fetch_add(1, Ordering::Relaxed);
+            self.windows.connection_task.wake();
+        } else if was_stopped && !is_stopped {
+            self.windows.stopped_streams.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
@@ -232,6 +259,25 @@ mod tests {
         }
         assert_eq!(Credit::open(&windows, 201).remaining, INITIAL);
         assert!(windows.updates.lock().is_empty(), "closed streams get no update");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_counts_as_stopped_only_at_the_end_of_an_earlier_window() {
+        let windows = connect(true).await;
+        let stopped = || windows.stopped_streams.load(Ordering::Relaxed);
+        let mut credit = Credit::open(&windows, 1);
+
+        credit.receive(INITIAL);
+        assert_eq!(stopped(), 0, "it has no further credit");
+        credit.release(INITIAL);
+        assert_eq!(stopped(), 1);
+        credit.receive(1);
+        assert_eq!(stopped(), 0);
+
+        transfer(&mut credit, 1, usize::MAX).await;
+        assert_eq!(stopped(), 1);
+        drop(credit);
+        assert_eq!(stopped(), 0);
     }
 
     #[tokio::test(start_paused = true)]
