@@ -22,8 +22,8 @@ const API: usize = 1;
 
 const STREAMS: usize = 12;
 const MESSAGE_BYTES: usize = 10;
-/// The messages that fill a proxy's window of 256 KiB on each stream.
-const WINDOWS_OF_MESSAGES: u64 = (STREAMS * 256 * 1024 / MESSAGE_BYTES) as u64;
+/// The messages that fill a proxy's initial window on each stream.
+const WINDOWS_OF_MESSAGES: u64 = (STREAMS * 65_535 / MESSAGE_BYTES) as u64;
 /// How far above its idle size a proxy may stay once the streams have ended.
 const IDLE_MARGIN_MIB: u64 = 8;
 /// What the uploads may add to that: their windows, and as much again that the proxy has sent and retains for a resend.

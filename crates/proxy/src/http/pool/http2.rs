@@ -264,8 +264,9 @@ impl Upload {
                 Some(Ok(data)) => {
                     let data = self.join(data, cx);
                     self.meter.add(data.len());
-                    // h2 reserves the rest when it gets the data. Reserving ahead would starve other streams.
-                    self.stream.reserve_capacity(1);
+                    // h2 reserves the rest when it gets the data. Reserving ahead would starve other streams, and with less
+                    // than a frame, streams that share a narrow connection window would each send a tiny one.
+                    self.stream.reserve_capacity(data.len().min(JOINED_MAX));
                     self.data = Some(data).filter(|data| !data.is_empty());
                     continue;
                 }

@@ -5,31 +5,33 @@ use lictor_proxy_config::Protocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::http2::{Application, receive, request, soon, start};
+use super::http2::{Application, connect, receive, request, soon, start};
 use crate::io::memory::FORCED_LIMIT;
 use crate::testing::fill;
 use crate::tests::http::Mesh;
 
+const PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const INITIAL_WINDOW: usize = 65_535;
 const FRAME_MAX: usize = 16 * 1024;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
+const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 
-/// A client with one upload, whose window it counts by itself.
-struct RawClient {
+/// One end of a connection. As a client it has one upload, whose window it counts by itself.
+struct RawPeer {
     socket: TcpStream,
     window: usize,
 }
 
-impl RawClient {
+impl RawPeer {
     async fn connect(mesh: &Mesh) -> Self {
-        let mut client = Self { socket: mesh.send("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await, window: INITIAL_WINDOW };
+        let mut client = Self { socket: mesh.send(PREFACE).await, window: INITIAL_WINDOW };
         client.socket.set_nodelay(true).unwrap();
         client.send(SETTINGS, 0, 0, b"").await;
 
@@ -67,7 +69,7 @@ impl RawClient {
                 ([_, _, _, WINDOW_UPDATE, _, 0, 0, 0, 1], increment) => {
                     self.window += u32::from_be_bytes(increment.try_into().unwrap()) as usize;
                 }
-                ([_, _, _, WINDOW_UPDATE, ..] | [_, _, _, SETTINGS, ACK, ..], _) => {}
+                ([_, _, _, WINDOW_UPDATE | PING, ..] | [_, _, _, SETTINGS, ACK, ..], _) => {}
                 unexpected => panic!("{unexpected:?}"),
             }
         }
@@ -83,7 +85,7 @@ async fn long_upload_gets_only_small_updates_and_no_further_settings() {
     // h2 writes an update of its own after 22 MB.
     const FRAMES: usize = 2000;
     let mesh = Mesh::start(Protocol::Grpc, 1).await;
-    let mut client = RawClient::connect(&mesh).await;
+    let mut client = RawPeer::connect(&mesh).await;
     let mut application = Application::accept(&mesh).await;
     let (mut received, _reply) = application.next().await;
 
@@ -96,10 +98,31 @@ async fn long_upload_gets_only_small_updates_and_no_further_settings() {
 }
 
 #[tokio::test]
+async fn client_that_overlooks_an_update_gets_pings() {
+    let mesh = Mesh::start(Protocol::Grpc, 1).await;
+    let mut client = RawPeer::connect(&mesh).await;
+    let mut application = Application::accept(&mesh).await;
+    let (mut received, _reply) = application.next().await;
+
+    for part in [0; INITIAL_WINDOW].chunks(FRAME_MAX) {
+        client.upload(0, part).await;
+    }
+    receive(received.body_mut(), INITIAL_WINDOW).await;
+
+    let mut pings = 0;
+    while pings < 3 {
+        if let ([_, _, _, PING, ..], payload) = client.next_frame().await {
+            client.send(PING, ACK, 0, &payload).await;
+            pings += 1;
+        }
+    }
+}
+
+#[tokio::test]
 async fn padding_does_not_use_the_window_up() {
     const FRAMES: usize = 1000;
     let mesh = Mesh::start(Protocol::Grpc, 1).await;
-    let mut client = RawClient::connect(&mesh).await;
+    let mut client = RawPeer::connect(&mesh).await;
     let mut application = Application::accept(&mesh).await;
     let (mut received, _reply) = application.next().await;
 
@@ -114,7 +137,7 @@ async fn padding_does_not_use_the_window_up() {
 #[tokio::test]
 async fn client_that_ignores_its_window_loses_its_connection() {
     let mesh = Mesh::start(Protocol::Grpc, 1).await;
-    let mut client = RawClient::connect(&mesh).await;
+    let mut client = RawPeer::connect(&mesh).await;
     let _not_reading = Application::accept(&mesh).await;
 
     let frame = [&[0, 0x40, 0, DATA, 0, 0, 0, 0, 1][..], &[0; FRAME_MAX]].concat();
@@ -122,6 +145,45 @@ async fn client_that_ignores_its_window_loses_its_connection() {
 
     assert!(flooded.is_err(), "the proxy has taken 32 MB");
     mesh.has_metric(r#"http2_protocol_errors_total{direction="outbound"} 1"#).await;
+}
+
+/// Tomcat closes a connection for a few tiny frames in a row.
+#[tokio::test]
+async fn uploads_that_share_a_narrow_connection_window_send_few_tiny_frames() {
+    const UPLOADS: usize = 4;
+    const SIZE: usize = 1 << 20;
+    let mesh = Mesh::start(Protocol::Grpc, 1).await;
+    let client = connect(&mesh).await;
+    let mut uploads = [(); UPLOADS].map(|()| request(&client));
+    for (_, upload) in &mut uploads {
+        upload.send_data(vec![0; SIZE].into(), true).unwrap();
+    }
+
+    let mut application = RawPeer { socket: mesh.accept().await, window: 0 };
+    application.socket.set_nodelay(true).unwrap();
+    soon(application.socket.read_exact(&mut [0; PREFACE.len()])).await.unwrap();
+    application.send(SETTINGS, 0, 0, b"\0\x04\x01\0\0\0").await;
+
+    // The streams have 16 MiB. The connection's window opens by one frame, whenever it is used up.
+    let mut window = INITIAL_WINDOW;
+    let mut sizes = Vec::new();
+    while sizes.iter().sum::<usize>() < UPLOADS * SIZE {
+        match application.next_frame().await {
+            ([_, _, _, SETTINGS, 0, ..], _) => application.send(SETTINGS, ACK, 0, b"").await,
+            ([_, _, _, DATA, ..], data) => {
+                window -= data.len();
+                sizes.push(data.len());
+            }
+            _ => {}
+        }
+        if window == 0 {
+            window = FRAME_MAX;
+            application.send(WINDOW_UPDATE, 0, 0, &(FRAME_MAX as u32).to_be_bytes()).await;
+        }
+    }
+
+    let tiny = sizes.windows(2).filter(|pair| pair[0] + pair[1] < 16).count();
+    assert!(tiny < sizes.len() / 20, "{tiny} tiny frames follow another: {sizes:?}");
 }
 
 #[tokio::test]
