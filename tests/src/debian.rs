@@ -112,6 +112,14 @@ pub const FAKETIME: Package = Package {
 /// nginx 1.22.
 pub const NGINX: Package = Package { name: "nginx", suite: "bookworm", program: "usr/sbin/nginx", libraries: &[] };
 
+/// The proxy of nghttp2 1.52, with the libraries that not every machine has.
+pub const NGHTTPX: Package = Package {
+    name: "nghttp2-proxy",
+    suite: "bookworm",
+    program: "usr/sbin/nghttpx",
+    libraries: &["libc-ares2", "libev4", "libjemalloc2", "libnghttp2-14"],
+};
+
 /// `promtool` of Prometheus 2.42.
 pub const PROMTOOL: Package =
     Package { name: "prometheus", suite: "bookworm", program: "usr/bin/promtool", libraries: &[] };

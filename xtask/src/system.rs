@@ -106,6 +106,12 @@ pub(crate) fn traffic(context: &Context) -> Result<Outcome> {
     install::go(workspace)?;
     let requirements = workspace.root.join("tests/traffic/servers/requirements.txt");
     install::python_packages(&requirements, &workspace.cache.join("traffic/python"))?;
+    // Only the twins of other HTTP/2 stacks need these.
+    if context.options.full {
+        install::debian(&["mvn", "javac"], &["maven", "default-jdk-headless"])?;
+        let requirements = workspace.root.join("tests/traffic/twin/python/requirements.txt");
+        install::python_packages(&requirements, &workspace.cache.join("traffic/twin-python"))?;
+    }
 
     let tests = libtest::list(&mut system_test(context, "traffic")?)?;
     // The soak and the twins need most of a core, and the failover test starts several clusters.
@@ -124,7 +130,7 @@ pub(crate) fn traffic(context: &Context) -> Result<Outcome> {
 
         let mut command = system_test(context, "traffic")?;
         if context.options.full {
-            released::provide(workspace, &[released::V0_5_0], &mut command)?;
+            released::provide(workspace, &[released::V0_5_0, released::V0_6_0], &mut command)?;
             command.env("LICTOR_BINARY", &release(context)?.binary).arg("--include-ignored");
         }
         tally.add(libtest::run(command.arg("--exact").args(names), threads)?);

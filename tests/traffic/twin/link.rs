@@ -28,6 +28,12 @@ pub(super) struct Shape {
     pub(super) is_narrow: bool,
 }
 
+impl Shape {
+    pub(super) const fn wide(round_trip_ms: u64) -> Self {
+        Self { round_trip: Duration::from_millis(round_trip_ms), is_narrow: false }
+    }
+}
+
 pub(super) struct Link {
     pub(super) address: SocketAddr,
     state: Arc<Mutex<State>>,

@@ -11,7 +11,10 @@ const PATTERN = Buffer.from(Array.from({ length: CHUNK + PERIOD }, (_, index) =>
 const SESSION = { maxSessionMemory: 1000 };
 
 const [command, protocol, address] = process.argv.slice(2);
-const [rounds, calls, upload, download, hold, pause = 0] = process.argv.slice(5).map(Number);
+const [rounds, calls, upload, download, holdMs, pauseMs, warmUps] = process.argv.slice(5).map(Number);
+/** Both are 0 in a server, and during the warm-up. */
+let hold = 0;
+let pause = 0;
 
 /**
  * @param {number} position
@@ -97,6 +100,10 @@ if (command === "serve") {
   server.listen(Number(port), host);
 } else {
   const session = protocol === "http" ? undefined : http2.connect(`http://${address}`, SESSION);
+  for (let phase = 0; phase < warmUps; phase++) await call(session, phase);
+
+  hold = holdMs;
+  pause = pauseMs;
   for (let round = 0; round < rounds; round++) {
     await Promise.all(Array.from({ length: calls }, (_, phase) => call(session, phase)));
   }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use lictor_tests::peering::Api;
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
-use lictor_tests::released::V0_5_0;
+use lictor_tests::released::Release;
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -27,7 +27,7 @@ pub(super) struct Mesh {
 
 struct Cluster {
     proxies: Vec<Process>,
-    released: Option<&'static str>,
+    released: Option<(Release, &'static [&'static str])>,
     api: Api,
     agent: Agent,
     _directory: TempDir,
@@ -39,7 +39,7 @@ impl Mesh {
         let [sidecar, gateway, upstream] = [(); 3].map(|()| free_address());
         let link = Link::open(if path == Path::Sidecars { sidecar } else { gateway }, scenario.link);
 
-        let mut east = Cluster::start(scenario.released).await;
+        let mut east = Cluster::start(scenario).await;
         east.api.ok("PUT /v1/config", json!({"Kind": "service-defaults", "Name": "api", "Protocol": protocol})).await;
         let local = json!({"LocalServiceAddress": application.ip(), "LocalServicePort": application.port()});
         east.start_sidecar("api", local, sidecar, if path == Path::Sidecars { link.address } else { sidecar }).await;
@@ -56,7 +56,7 @@ impl Mesh {
                 east.connect(lictor(), &format!("gateway -kind=ingress -service=edge -address={gateway} -register"));
             }
             Path::Peering => {
-                let mut west = Cluster::start(scenario.released).await;
+                let mut west = Cluster::start(scenario).await;
                 east.connect(
                     lictor(),
                     &format!("gateway -kind=mesh -address={gateway} -wan-address={} -register", link.address),
@@ -78,14 +78,20 @@ impl Mesh {
 }
 
 impl Cluster {
-    async fn start(released: Option<&'static str>) -> Self {
+    async fn start(scenario: &Scenario) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut agent =
             Agent::new(directory.path(), "n1", next_address(), &["-dev", "-grpc-tls-port=8503"].map(str::to_owned));
         agent.start();
         eventually("the agent leads", START_LIMIT, || agent.leader()).await;
 
-        Self { proxies: Vec::new(), released, api: Api::of(&agent), agent, _directory: directory }
+        let api = Api::of(&agent);
+        if let Some(size) = scenario.fixed_window_kb {
+            let config = json!({"http2_stream_window_kb": size});
+            api.ok("PUT /v1/config", json!({"Kind": "proxy-defaults", "Name": "global", "Config": config})).await;
+        }
+
+        Self { proxies: Vec::new(), released: scenario.released, api, agent, _directory: directory }
     }
 
     async fn start_caller(&mut self, listener: SocketAddr, peer: &str) {
@@ -106,7 +112,10 @@ impl Cluster {
         });
 
         self.api.ok("PUT /v1/agent/service/register", registration).await;
-        let binary = if self.released == Some(service) { V0_5_0.binary() } else { lictor() };
+        let binary = match self.released {
+            Some((release, services)) if services.contains(&service) => release.binary(),
+            _ => lictor(),
+        };
         self.connect(binary, &format!("proxy -proxy-id={service}-proxy"));
     }
 

@@ -1,20 +1,15 @@
 //! Draws a load, its programs and its path from a seed.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::process::Command;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use lictor_runtime::{Rng, SeededRng};
+use lictor_tests::released::Release;
 
 use super::link::Shape;
-use crate::process::{build_go, source};
+use super::programs::Program;
 
 /// In milliseconds. It outlasts a seed.
 const FOREVER: usize = 600_000;
-
-static GO_LOAD: LazyLock<PathBuf> = LazyLock::new(|| build_go("twin/go", ".", "load"));
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scenario {
@@ -26,14 +21,12 @@ pub(super) struct Scenario {
     pub(super) load: Load,
     /// Another client, whose calls never finish.
     pub(super) neighbour: Option<Load>,
-    /// The service whose sidecar is of release 0.5.0.
-    pub(super) released: Option<&'static str>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Program {
-    Go,
-    Node,
+    /// An earlier release, and the services whose sidecars are of it.
+    pub(super) released: Option<(Release, &'static [&'static str])>,
+    /// `http2_stream_window_kb` of `proxy-defaults`.
+    pub(super) fixed_window_kb: Option<u32>,
+    /// How often the load runs, each time through new proxies, and so on new connections.
+    pub(super) meshes: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -55,13 +48,20 @@ pub(super) struct Load {
     pub(super) download: usize,
     pub(super) hold_ms: usize,
     pub(super) pause_ms: usize,
+    pub(super) warm_ups: usize,
 }
 
 impl Load {
-    pub(super) const SMALL: Self = Self { rounds: 1, calls: 1, upload: 100, download: 100, hold_ms: 0, pause_ms: 0 };
+    pub(super) const SMALL: Self =
+        Self { rounds: 1, calls: 1, upload: 100, download: 100, hold_ms: 0, pause_ms: 0, warm_ups: 0 };
     pub(super) const UNREAD_UPLOADS: Self = Self { calls: 6, upload: 4_000_000, hold_ms: FOREVER, ..Self::SMALL };
     pub(super) const UNREAD_DOWNLOADS: Self =
         Self { calls: 40, download: 20_000_000, pause_ms: FOREVER, ..Self::SMALL };
+
+    /// The bytes of all its bodies.
+    pub(super) fn bytes(self) -> usize {
+        (self.rounds * self.calls + self.warm_ups) * (self.upload + self.download)
+    }
 }
 
 fn pick<T: Copy>(rng: &SeededRng, choices: &[T]) -> T {
@@ -69,6 +69,20 @@ fn pick<T: Copy>(rng: &SeededRng, choices: &[T]) -> T {
 }
 
 impl Scenario {
+    /// One small call of grpc-go through two sidecars, over a short link.
+    pub(super) const PLAIN: Self = Self {
+        protocol: "grpc",
+        client: Program::Go,
+        server: Program::Go,
+        path: Path::Sidecars,
+        link: Shape::wide(0),
+        load: Load::SMALL,
+        neighbour: None,
+        released: None,
+        fixed_window_kb: None,
+        meshes: 1,
+    };
+
     pub(super) fn draw(seed: u64) -> Self {
         let rng = &SeededRng::new(seed);
         let protocol = pick(rng, &["tcp", "http", "http2", "http2", "grpc", "grpc"]);
@@ -91,39 +105,12 @@ impl Scenario {
         let size = pick(rng, &[20_000, 1_000_000, 1_000_000, 4_000_000]).min(volume / calls);
         let (upload, download) = pick(rng, &[(100, size), (100, size), (size, 100), (size / 2, size / 2)]);
         let hold_ms = pick(rng, &[0, 0, 1000]);
-        let load = Load { rounds: 1, calls, upload, download, hold_ms, pause_ms: pick(rng, &[0, 0, 50]) };
+        let load = Load { calls, upload, download, hold_ms, pause_ms: pick(rng, &[0, 0, 50]), ..Load::SMALL };
 
         // On a narrow link, a neighbour would take the bandwidth of both twins.
         let neighbour = pick(rng, &[None, None, Some(Load::UNREAD_UPLOADS), Some(Load::UNREAD_DOWNLOADS)]);
         let neighbour = neighbour.filter(|_| !link.is_narrow);
         let path = pick(rng, &[Path::Sidecars, Path::Sidecars, Path::Gateway, Path::Peering]);
-        Self { protocol, client, server, path, link, load, neighbour, released: None }
-    }
-
-    pub(super) fn serve(&self, address: SocketAddr) -> Command {
-        let mut command = self.server.command();
-        command.args(["serve", self.protocol, &address.to_string()]);
-        command
-    }
-
-    pub(super) fn call(&self, address: SocketAddr, load: Load) -> Command {
-        let Load { rounds, calls, upload, download, hold_ms, pause_ms } = load;
-
-        let mut command = self.client.command();
-        command.args(["call", self.protocol, &address.to_string()]);
-        command.args([rounds, calls, upload, download, hold_ms, pause_ms].map(|number| number.to_string()));
-        command
-    }
-}
-
-impl Program {
-    fn command(self) -> Command {
-        if self == Self::Go {
-            return Command::new(&*GO_LOAD);
-        }
-
-        let mut node = Command::new("node");
-        node.arg(source("twin/load.mjs"));
-        node
+        Self { protocol, client, server, path, link, load, neighbour, ..Self::PLAIN }
     }
 }

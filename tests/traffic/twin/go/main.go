@@ -1,10 +1,13 @@
-// Command load serves or makes calls whose bytes both ends verify. ../load.mjs is the same program in Node.js.
+// Command load serves or makes calls whose bytes both ends verify. ../load.mjs, ../java and ../python have the
+// same program for other stacks.
 //
-//	load serve PROTOCOL ADDRESS
-//	load call PROTOCOL ADDRESS ROUNDS CALLS UPLOAD-BYTES DOWNLOAD-BYTES HOLD-MS PAUSE-MS
+//	load serve PROTOCOL ADDRESS [pinging]
+//	load call PROTOCOL ADDRESS ROUNDS CALLS UPLOAD-BYTES DOWNLOAD-BYTES HOLD-MS PAUSE-MS WARM-UPS
 //	load steady PROTOCOL ADDRESS
 //
 // The calls of a round run at once. The server holds each before it reads, and the client pauses after each 64 KiB.
+// The warm-up calls come first, one after the other and with neither delay. A pinging server of HTTP/2 pings
+// each silent client.
 package main
 
 import (
@@ -14,6 +17,7 @@ import (
 	"log"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"time"
 )
@@ -45,7 +49,7 @@ func main() {
 		if err != nil {
 			log.Fatal(err)
 		}
-		log.Fatal(serve(protocol, listener))
+		log.Fatal(serve(protocol, listener, slices.Contains(os.Args, "pinging")))
 	}
 	if os.Args[1] == "steady" {
 		steady(connect(protocol, address))
@@ -53,12 +57,15 @@ func main() {
 	}
 
 	var call spec
-	var rounds, calls, pause int
-	if _, err := fmt.Sscan(strings.Join(os.Args[4:], " "), &rounds, &calls, &call.upload, &call.download, &call.hold, &pause); err != nil {
+	var rounds, calls, pause, warmUps int
+	if _, err := fmt.Sscan(strings.Join(os.Args[4:], " "), &rounds, &calls, &call.upload, &call.download, &call.hold, &pause, &warmUps); err != nil {
 		log.Fatal(err)
 	}
 
 	client := connect(protocol, address)
+	for range warmUps {
+		round(client, 1, spec{upload: call.upload, download: call.download}, 0)
+	}
 	for range rounds {
 		round(client, calls, call, time.Duration(pause)*time.Millisecond)
 	}

@@ -9,6 +9,7 @@ import (
 	"log"
 	"net"
 	"net/http"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -46,7 +47,7 @@ func httpVersion(protocol string) *http.Protocols {
 	return &versions
 }
 
-func serve(protocol string, listener net.Listener) error {
+func serve(protocol string, listener net.Listener, isPinging bool) error {
 	switch protocol {
 	case "tcp":
 		return serveTCP(listener)
@@ -62,7 +63,11 @@ func serve(protocol string, listener net.Listener) error {
 				panic(http.ErrAbortHandler)
 			}
 		}
-		return (&http.Server{Handler: http.HandlerFunc(handler), Protocols: httpVersion(protocol)}).Serve(listener)
+		server := http.Server{Handler: http.HandlerFunc(handler), Protocols: httpVersion(protocol)}
+		if isPinging {
+			server.HTTP2 = &http.HTTP2Config{SendPingTimeout: 100 * time.Millisecond}
+		}
+		return server.Serve(listener)
 	}
 }
 
