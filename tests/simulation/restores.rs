@@ -2,6 +2,7 @@
 //!
 //! The leader derives those writes from the state that the restore replaces, so none may change the restored state.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +21,12 @@ use lictor_types::{Answer, Command, Credential, Index, Member, MemberStatus, Nod
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::registration;
+use crate::faults::within;
 use crate::network::Delay;
 use crate::number;
 use crate::read_your_writes::TestCluster;
-use crate::run::{Plan, on_simulated_time};
-use crate::servers::Shape;
+use crate::run::{Plan, on_simulated_time, writable_at};
+use crate::servers::{SERVERS, Shape, address};
 
 /// Seeds of a small and of a full run; `LICTOR_SEEDS` overrides both.
 const SEEDS_SMALL: u64 = 8;
@@ -39,21 +41,68 @@ const WINDOW: Duration = Duration::from_millis(400);
 /// Timeout for the restore to be applied.
 const RESTORE_LIMIT: Duration = Duration::from_secs(20);
 
-#[test]
-fn nothing_derived_before_a_restore_applies_after_it() {
-    let seeds = match number("LICTOR_SEED") {
+fn seeds() -> RangeInclusive<u64> {
+    match number("LICTOR_SEED") {
         Some(seed) => seed..=seed,
         None => 1..=number("LICTOR_SEEDS").unwrap_or(lictor_tests::sized(SEEDS_SMALL, SEEDS)),
-    };
+    }
+}
 
+#[test]
+fn nothing_derived_before_a_restore_applies_after_it() {
     let mut violations = Vec::new();
-    for seed in seeds {
+    for seed in seeds() {
         for violation in on_simulated_time(seed, simulate(seed)) {
             violations.push(format!("seed {seed}: {violation}"));
         }
     }
 
     assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+/// The leader loses its followers while the commit is in flight. It or its successor may still apply that commit.
+#[test]
+fn leader_tasks_resume_after_a_commit_of_unknown_outcome() {
+    for seed in seeds() {
+        on_simulated_time(seed, cut_off_at_the_commit(seed));
+    }
+}
+
+async fn cut_off_at_the_commit(seed: u64) {
+    let rng = SeededRng::new(seed);
+    let cluster = TestCluster::of(seed, Plan::of(seed).shape).await;
+    let leader = cluster.servers.handle(cluster.leader).expect("it runs").datacenter;
+    let state = || cluster.servers.states()[cluster.leader].clone().expect("it runs");
+
+    let sessions = add_sessions(&leader).await;
+    let id = upload(&leader, &state()).await;
+    let uploaded_at = state().index();
+
+    let cut = async {
+        // The commit follows the snapshot's only part.
+        while state().index() == uploaded_at {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sleep(Duration::from_millis(rng.below(3))).await;
+
+        // Followers that cannot reach each other either elect no successor.
+        let cut_off = if rng.below(2) == 0 { vec![cluster.leader] } else { Vec::from_iter(0..SERVERS) };
+        for server in cut_off {
+            for other in (0..SERVERS).filter(|other| *other != server) {
+                cluster.cut(&address(server), &address(other));
+            }
+        }
+        sleep(Duration::from_millis(rng.below(20_000))).await;
+        cluster.network.heal();
+    };
+    let anonymous = Credential::anonymous();
+    let both = async { tokio::join!(leader.operate(&anonymous, Operation::RestoreFinish(id)), cut) };
+    let (_unknown, ()) = timeout(2 * RESTORE_LIMIT, both).await.expect("the restore begins");
+
+    writable_at(&cluster.servers, &[cluster.leader], RESTORE_LIMIT).await.expect("a leader");
+    let have_expired = || sessions.iter().all(|session| state().session(session).is_none());
+    assert!(within(SESSION_LIFE + TTL, have_expired).await, "seed {seed}: the sessions do not expire");
+    cluster.tasks.cancel();
 }
 
 async fn simulate(seed: u64) -> Vec<String> {
