@@ -13,9 +13,9 @@ mod outlier;
 mod policy;
 mod results;
 #[cfg(test)]
-mod simulation;
-#[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod twin;
 mod vitals;
 
 use std::collections::BTreeMap;
