@@ -40,8 +40,8 @@ use super::message::Hop;
 use super::request_body::RequestBody;
 use super::response::BodyError;
 use crate::head::{Head, Response};
-use crate::io::memory;
 use crate::io::stream::Stream;
+use crate::io::{alpn, memory};
 pub(crate) use delivery::Delivery;
 use download::Download;
 pub(super) use error::HEAD_TOO_LARGE;
@@ -153,7 +153,7 @@ impl Pool {
             Hop::Http2 => Kind::Http2(self.share(client, true).filter(|http2| !self.must_await(http2))?),
             Hop::Http1 => loop {
                 let (since, http1) = self.connections.lock().idle.pop()?;
-                let is_at_risk = !is_repeatable && self.idle_timeout <= APPLICATION_IDLE;
+                let is_at_risk = !is_repeatable && http1.idle_timeout <= APPLICATION_IDLE;
                 let limit = http1.announced_idle.or(is_at_risk.then_some(UNREPEATABLE_IDLE));
                 if limit.is_some_and(|limit| since.elapsed() >= limit) {
                     // A server with one thread accepts no other connection until this one closes.
@@ -216,7 +216,11 @@ impl Pool {
         tasks: &Tasks,
     ) -> io::Result<Connection> {
         if hop == Hop::Http1 {
-            let http1 = Http1::new(Link::new(dial.await?, hop), Arc::downgrade(self), tasks.clone());
+            let stream = dial.await?;
+            let ends_at_proxy = stream.alpn_protocol().is_some_and(alpn::is_http_port);
+            let idle_timeout = if ends_at_proxy { MESH_IDLE } else { self.idle_timeout };
+
+            let http1 = Http1::new(Link::new(stream, hop), idle_timeout, Arc::downgrade(self), tasks.clone());
             return Ok(Connection { kind: Kind::Http1(http1), is_reused: false });
         }
 
@@ -321,7 +325,7 @@ impl Pool {
         connections.idle.retain(|(since, http1)| {
             let age = now.duration_since(*since);
             newer -= 1;
-            let limit = if newer < IDLE_MAX { self.idle_timeout } else { SURPLUS_IDLE };
+            let limit = if newer < IDLE_MAX { http1.idle_timeout } else { SURPLUS_IDLE };
             let has_expired = age >= SWEEP_INTERVAL && (is_short || age + SWEEP_INTERVAL > limit);
             if has_expired {
                 http1.link.clone().close();

@@ -24,7 +24,7 @@ use super::listener::{Inbound, Listener};
 use super::mesh_ports::Port;
 use super::opening::Opening;
 use crate::http::message::Hop;
-use crate::io::alpn::{is_reuse, named_port, port_protocol, reuse_protocol, scarce_protocol};
+use crate::io::alpn::{http_port_protocol, is_reuse, named_port, port_protocol, reuse_protocol, scarce_protocol};
 use crate::io::connections::ConnectionGuard;
 use crate::io::memory;
 use crate::io::stream::{Stream, TLS_BUFFER};
@@ -183,6 +183,11 @@ impl Inbound {
         let alpn = match requested_port {
             _ if is_tap => Some(tap::ALPN.to_vec()),
             _ if is_framed => Some(reuse),
+            Some(number)
+                if self.is_http(port, rules) && is_offered(&start.client_hello(), &http_port_protocol(number)) =>
+            {
+                Some(http_port_protocol(number))
+            }
             // Without this agreement the caller sends nothing.
             Some(number) if !matches!(port, Port::Refused(_)) => Some(port_protocol(number)),
             _ => http_protocol(&start.client_hello(), rules.settings.protocol),

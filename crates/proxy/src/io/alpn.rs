@@ -3,10 +3,13 @@
 //! - A caller names a port of a service by `lictor-port/<number>`.
 //! - An HTTP/2 caller also offers its protocol with the suffix `+scarce`. A service's proxy selects that one to report
 //!   that it can spare no connections for keeping clients apart.
+//! - An HTTP/1.1 caller also offers its port's protocol with the suffix `+http`. A service's proxy selects that one to
+//!   report that it reads the requests, so that the application's idle timeout does not close the connection.
 //! - A TCP caller also offers `lictor-tcp+reuse`, or its port's protocol with that suffix, for [frames](super::frames).
 
 const PROTOCOL_PREFIX: &str = "lictor-port/";
 const SCARCE_SUFFIX: &[u8] = b"+scarce";
+const HTTP_SUFFIX: &[u8] = b"+http";
 const MAIN_PORT_PROTOCOL: &[u8] = b"lictor-tcp";
 const REUSE_SUFFIX: &[u8] = b"+reuse";
 
@@ -27,6 +30,15 @@ pub(crate) fn scarce_protocol(protocol: &[u8]) -> Vec<u8> {
 
 pub(crate) fn is_scarce(protocol: &[u8]) -> bool {
     protocol.ends_with(SCARCE_SUFFIX)
+}
+
+/// The protocol for a `port` at which the service's proxy reads HTTP.
+pub(crate) fn http_port_protocol(port: u16) -> Vec<u8> {
+    [&port_protocol(port), HTTP_SUFFIX].concat()
+}
+
+pub(crate) fn is_http_port(protocol: &[u8]) -> bool {
+    protocol.ends_with(HTTP_SUFFIX)
 }
 
 /// The protocol for one TCP connection after another to `port`, or else to the main port.

@@ -35,7 +35,7 @@ use crate::head::Head;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::message;
 use crate::http::message::Hop;
-use crate::io::alpn::{is_reuse, port_protocol, reuse_protocol, scarce_protocol};
+use crate::io::alpn::{http_port_protocol, is_reuse, port_protocol, reuse_protocol, scarce_protocol};
 use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::copy::{End, Turn};
 use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
@@ -376,7 +376,9 @@ impl Dialer {
         let mut config = config.map_err(PeerError::Untrusted)?;
         if let Some(protocol) = port.map(port_protocol).or_else(|| alpn.map(<[u8]>::to_vec)) {
             let scarce = (alpn == Some(Hop::Http2.alpn())).then(|| scarce_protocol(&protocol));
-            Arc::make_mut(&mut config).alpn_protocols = std::iter::once(protocol).chain(scarce).collect();
+            let http_port = port.filter(|_| alpn == Some(Hop::Http1.alpn())).map(http_port_protocol);
+            Arc::make_mut(&mut config).alpn_protocols =
+                std::iter::once(protocol).chain(scarce).chain(http_port).collect();
         }
         let name = ServerName::try_from(target.sni.clone()).or_else(|_| mesh_server_name(&expected))?;
         Ok(Hello { config, name, port, own: credential })

@@ -34,6 +34,8 @@ pub(super) struct Http1 {
     is_persistent: bool,
     /// Whether the latest response is an error, so that the server needs no more of its request.
     is_rejected: bool,
+    /// How long it stays in its pool.
+    pub(super) idle_timeout: Duration,
     /// How long the connection is safe to reuse, if the server has announced its timeout.
     pub(super) announced_idle: Option<Duration>,
 }
@@ -45,7 +47,7 @@ pub(crate) struct Reader {
 }
 
 impl Http1 {
-    pub(super) fn new(link: Link, pool: Weak<Pool>, tasks: Tasks) -> Box<Self> {
+    pub(super) fn new(link: Link, idle_timeout: Duration, pool: Weak<Pool>, tasks: Tasks) -> Box<Self> {
         let encoder = Encoder::default();
         Box::new(Self {
             link,
@@ -55,6 +57,7 @@ impl Http1 {
             body: None,
             is_persistent: false,
             is_rejected: false,
+            idle_timeout,
             announced_idle: None,
         })
     }
