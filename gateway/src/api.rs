@@ -50,7 +50,8 @@ pub(crate) async fn serve(host: GatewayHost, key: Option<SealKey>, address: Opti
         *status = Err(format!("waiting for the routes of {scope}, which the operator publishes"))
     });
     let mut follower = watcher.follow_scope(scope).ok_or("the gateway's agent has no update stream")?;
-    let table = RouteTable::new(RouteContext::new(dialer.clone(), watcher.clone(), id));
+    let context = RouteContext::new(dialer.clone(), watcher.clone(), id);
+    let table = RouteTable::new(Arc::clone(&context));
     let mut edge = Edge::new(Arc::clone(&table), dialer, metrics.inbound.clone(), drain, workers);
     if let Some(address) = address {
         edge = edge.on_address(address);
@@ -67,6 +68,7 @@ pub(crate) async fn serve(host: GatewayHost, key: Option<SealKey>, address: Opti
     let (sender, mut denials) = watch::channel(None);
     let observe = |read: Read| {
         if let Answer::Completed(merged) = read.answer {
+            context.select_balancer(&merged);
             sender.send_replace(Guards::of(&merged).denial(Traffic::Gateway).map(str::to_owned));
         }
     };

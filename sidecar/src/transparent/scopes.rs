@@ -66,7 +66,7 @@ impl Scopes {
         new
     }
 
-    /// From the first scope on, follows the access log's settings and drops idle scopes. Runs until cancelled.
+    /// From the first scope on, follows the proxy's defaults and drops idle scopes. Runs until cancelled.
     pub(super) async fn run(&self) {
         self.first_use.notified().await;
         let drop_idle = async {

@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 #[doc(hidden)]
-pub use self::extension::{ExtendedPlan, PlanExtension};
+pub use self::extension::{ExtendedPlan, PlanExtension, defaults_to_round_robin};
 use super::state::{ProxyState, about, of_mesh_entry};
 use super::subscription::{Detail, Subscription, WatchSpec, WatchSpecs};
 use super::watcher::watch_query;
@@ -167,6 +167,9 @@ impl PlanWatcher {
                     extension
                         .peers
                         .insert(String::new(), PeerTarget { missing: Some(FILTERED.into()), ..PeerTarget::default() });
+                }
+                if defaults_to_round_robin(&proxy) {
+                    extension.adaptive_backends.clear();
                 }
                 if let Some(reason) = Guards::of(&proxy).denial(Traffic::Outbound) {
                     tracing::error!(upstream = name, reason, "denying all calls to the upstream");

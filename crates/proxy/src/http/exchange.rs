@@ -281,6 +281,13 @@ impl Exchange {
         }
     }
 
+    /// Counts that the request's result has made the default balancer avoid its instance.
+    pub(crate) fn count_avoidance(&self, reason: &'static str) {
+        if let Some(edge) = &self.outcome().edge {
+            edge.requests().avoided(reason);
+        }
+    }
+
     /// Counts body bytes, which also restarts the idle timeout.
     pub(super) fn moved(&self, received: usize, sent: usize) {
         let mut outcome = self.outcome();

@@ -4,7 +4,7 @@
 //!
 //! - A failed connect *suspends* it briefly.
 //! - Consecutive failures *eject* it, as the upstream's `PassiveHealthCheck` says.
-//! - The default balancer *avoids* it while its [results](vitals) are worse than the others'. That causes no failover.
+//! - The default balancer *avoids* it while it [fails or hangs](vitals) and the others do not. That causes no failover.
 //!
 //! An endpoint is *unheard* if only the servers have lost contact with it. It keeps its weight while it responds to a probe.
 
@@ -12,6 +12,7 @@ mod consistent;
 mod outlier;
 mod policy;
 mod results;
+mod scoring;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
@@ -39,7 +40,7 @@ use crate::telemetry::EdgeMetrics;
 use outlier::Outlier;
 pub(crate) use outlier::OutlierPolicy;
 use policy::Policy;
-pub(crate) use results::Waiting;
+pub(crate) use scoring::{Scoring, Waiting};
 pub(crate) use vitals::Symptom;
 use vitals::Vitals;
 
@@ -54,8 +55,6 @@ pub struct Endpoint {
     /// How the endpoint of a route table is reached. `None` is mTLS to the service of its target.
     access: Option<Arc<Access>>,
     load: AtomicUsize,
-    /// The requests that await a response head. Only the default balancer counts them.
-    waiting: AtomicUsize,
     health: Mutex<Health>,
     pool: OnceLock<Arc<Pool>>,
     /// The HTTP connections to each of its application's other ports. The address table bounds their number.
@@ -71,7 +70,10 @@ struct Health {
     silence: Option<Silence>,
     is_unheard: bool,
     outlier: Outlier,
+    /// Those of the main port.
     vitals: Vitals,
+    /// Those of each other port that has had HTTP calls. The address table bounds their number.
+    port_vitals: Vec<(u16, Vitals)>,
 }
 
 /// What is known about an endpoint that has not responded to a handshake.
@@ -86,6 +88,24 @@ pub(crate) enum Silence {
 impl Health {
     fn is_suspended(&self, now: Instant) -> bool {
         self.silence == Some(Silence::Lost) || self.suspended_until.is_some_and(|until| now < until)
+    }
+
+    /// The vitals of `port`, or else of the main port. Creates none, because a TCP call may name any port.
+    fn existing_vitals(&mut self, port: Option<u16>) -> Option<&mut Vitals> {
+        let Some(port) = port else { return Some(&mut self.vitals) };
+
+        self.port_vitals.iter_mut().find(|(number, _)| *number == port).map(|(_, vitals)| vitals)
+    }
+
+    /// The vitals of `port`, or else of the main port.
+    fn vitals_mut(&mut self, port: Option<u16>) -> &mut Vitals {
+        let Some(port) = port else { return &mut self.vitals };
+
+        let index = self.port_vitals.iter().position(|(number, _)| *number == port).unwrap_or_else(|| {
+            self.port_vitals.push((port, Vitals::default()));
+            self.port_vitals.len() - 1
+        });
+        &mut self.port_vitals[index].1
     }
 }
 
@@ -154,7 +174,9 @@ pub(crate) struct Pick<'a> {
     pub(crate) affinity: Option<&'a Affinity>,
     /// If set, only endpoints on this host are chosen.
     pub(crate) host: Option<IpAddr>,
-    /// Whether ejected and avoided endpoints are chosen too. Both cover the main port only.
+    /// The application's port, unless it is the main port. An endpoint is avoided only where it has done badly.
+    pub(crate) port: Option<u16>,
+    /// Whether ejected endpoints are chosen too. Ejection covers the main port only.
     pub(crate) ignores_ejection: bool,
 }
 
@@ -174,7 +196,6 @@ impl Endpoint {
             socket_address,
             access: None,
             load: AtomicUsize::new(0),
-            waiting: AtomicUsize::new(0),
             health: Mutex::default(),
             pool: OnceLock::new(),
             port_pools: Mutex::default(),
@@ -216,7 +237,8 @@ impl Endpoint {
         if let Some((_, pool)) = pools.iter().find(|(number, _)| *number == port) {
             return Arc::clone(pool);
         }
-        // An older sidecar relays bytes, and then the application's own timeout applies.
+        // An older sidecar may relay bytes, and then the application's own timeout applies. A connection to one that
+        // reads HTTP stays longer.
         let pool = Pool::new(APPLICATION_IDLE);
         pools.push((port, Arc::clone(&pool)));
         pool
@@ -287,6 +309,10 @@ impl Endpoint {
 
     fn load(&self) -> usize {
         self.load.load(Ordering::Relaxed)
+    }
+
+    fn vitals(&self, port: Option<u16>) -> Vitals {
+        self.health.lock().existing_vitals(port).map_or_else(Vitals::default, |vitals| *vitals)
     }
 
     fn is_ejected(&self, now: Instant) -> bool {
@@ -415,11 +441,20 @@ impl Target {
     }
 
     /// The endpoints of a route table's backend. `name` is used unless they are all of one mesh service.
-    pub(super) fn of_endpoints(name: &str, endpoints: Vec<Arc<Endpoint>>, before: Option<&Self>) -> Self {
+    pub(super) fn of_endpoints(
+        name: &str,
+        endpoints: Vec<Arc<Endpoint>>,
+        round_robin_switch: Arc<AtomicBool>,
+        before: Option<&Self>,
+    ) -> Self {
         let mut ids = endpoints.iter().map(|endpoint| endpoint.access.as_ref().and_then(|access| access.mesh_id()));
         let first = ids.next().flatten();
         let is_mixed = ids.any(|id| id != first);
         let id = first.filter(|_| !is_mixed).cloned().unwrap_or_default();
+
+        let mut policy = Policy::new(None, before.map(|target| Arc::clone(&target.policy.cursor)).unwrap_or_default());
+        policy.round_robin_switch = Some(round_robin_switch);
+
         Self {
             name: if id.service.is_empty() { name } else { &id.service }.into(),
             id,
@@ -428,7 +463,7 @@ impl Target {
             is_mixed,
             needs_probes: false.into(),
             members: endpoints.into_iter().map(|endpoint| Member { endpoint, weight: 1, priority: 0 }).collect(),
-            policy: Policy::new(None, before.map(|target| Arc::clone(&target.policy.cursor)).unwrap_or_default()),
+            policy,
             outliers: OutlierPolicy::of(OutlierDetection::default()),
         }
     }
@@ -466,7 +501,7 @@ impl Target {
         let (mut candidates, mut best) = (Vec::with_capacity(self.members.len()), (true, true, true, true, u8::MAX));
         // No call falls back to plain text after an attempt by mTLS.
         let is_mesh_only = self.is_mixed && pick.excluded.iter().chain(pick.avoided).any(|it| it.is_in_mesh());
-        let is_adaptive = self.is_adaptive() && !pick.ignores_ejection;
+        let is_adaptive = self.is_adaptive();
 
         for (at, Member { endpoint, priority, .. }) in self.members.iter().enumerate() {
             let is_in = |list: &[Arc<Endpoint>]| list.iter().any(|other| Arc::ptr_eq(other, endpoint));
@@ -482,7 +517,7 @@ impl Target {
             }
 
             let mut health = endpoint.health.lock();
-            let is_sick = is_adaptive && health.vitals.passes(endpoint.waiting(), now);
+            let is_sick = is_adaptive && health.existing_vitals(pick.port).is_some_and(|vitals| vitals.passes(now));
             let is_silent = health.silence.is_some() && !pick.has_affinity();
             let rank = (is_avoided, is_sick, is_silent, is_distant, *priority);
             let is_ejected = health.outlier.is_ejected(now) && !pick.ignores_ejection;
@@ -498,10 +533,9 @@ impl Target {
             return None;
         }
 
-        let is_preferred = candidates.len() < self.members.len();
-        let endpoint = &self.members[self.policy.choose(&self.members, &mut candidates, pick, now, rng)].endpoint;
-        if is_adaptive {
-            endpoint.health.lock().vitals.add_call(is_preferred, now);
+        let endpoint = &self.members[self.policy.choose(&self.members, &mut candidates, pick, rng)].endpoint;
+        if is_adaptive && let Some(vitals) = endpoint.health.lock().existing_vitals(pick.port) {
+            vitals.add_call(now);
         }
         Some(endpoint)
     }

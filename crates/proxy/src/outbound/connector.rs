@@ -74,7 +74,7 @@ impl<'a> Connector<'a> {
         probe::start_for_unheard(self.dialer, &destination.backend);
         let (within, affinity) = (destination.within.as_deref(), self.affinity);
         let preferred = destination.preferred.as_deref();
-        Pick { within, preferred, affinity, ignores_ejection: self.port.is_some(), ..Pick::default() }
+        Pick { within, preferred, affinity, port: self.port, ignores_ejection: self.port.is_some(), ..Pick::default() }
     }
 
     /// Connects to an endpoint for a TCP connection.

@@ -210,8 +210,12 @@ impl Target {
     /// Adds its instances and pools to `gauges`.
     pub(super) fn report(&self, gauges: &mut TargetGauges, now: Instant) {
         let ejected = self.ejected(now);
+        let avoided = self.avoided_count(now);
+        // The states may change between the two counts.
+        let healthy = self.size().saturating_sub(ejected + avoided);
+
         let pools = self.pools().map(|pool| (Arc::as_ptr(&pool).addr(), pool.counts()));
-        gauges.add(&self.name, &self.id.datacenter, [self.size() - ejected, ejected, self.unhealthy], pools);
+        gauges.add(&self.name, &self.id.datacenter, [healthy, avoided, ejected, self.unhealthy], pools);
     }
 }
 

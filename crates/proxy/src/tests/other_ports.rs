@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use lictor_agent_core::proxy::plans::PlanExtension;
 use lictor_proxy_config::{InboundPlan, InboundSettings, Protocol, Rewrite};
 use lictor_runtime::transport::Boxed;
 use lictor_types::intention_ports::DeclaredPorts;
@@ -13,7 +14,7 @@ use lictor_types::{Action, Intention};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{advance, pause, resume, timeout};
 
 use super::http::{Mesh, listen};
 use crate::head::{Head, Response};
@@ -36,7 +37,8 @@ const ADMIN: usize = 1;
 const DB: usize = 2;
 const NAMES: [&str; 3] = ["http", "admin", "db"];
 
-/// Responds to each message that ends with an empty line, with `name` and the message's first line.
+/// Responds to each message that ends with an empty line, with `name` and the message's first line. It fails the path
+/// `/fails-at/NAME`.
 async fn serve(listener: TcpListener, name: String) {
     let mut connections = tokio::task::JoinSet::new();
     while let Ok((mut stream, _)) = listener.accept().await {
@@ -44,7 +46,8 @@ async fn serve(listener: TcpListener, name: String) {
         connections.spawn(async move {
             while let Some(message) = read_until(&mut stream, "\r\n\r\n").await {
                 let body = format!("{name}: {}.", message.lines().next().unwrap());
-                let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+                let status = if message.contains(&format!("/fails-at/{name} ")) { "500 Error" } else { "200 OK" };
+                let response = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
                 if message.contains("/slow") {
                     // Longer than the main port's timeouts.
                     let _expired = timeout(Duration::from_millis(50), std::future::pending::<()>()).await;
@@ -259,6 +262,44 @@ async fn requests_of_one_connection_spread_over_the_instances() {
 
     assert_eq!(Vec::from_iter(bodies), [1, 2, 3].map(|host| format!("admin-{host}: GET / HTTP/1.1.")));
     assert!(ports.mesh.metrics().contains(&format!(r#"port="{}",result="succeeded""#, ports.numbers[ADMIN])));
+}
+
+#[tokio::test]
+async fn posts_with_gaps_share_one_handshake() {
+    let ports = Ports::start(1).await;
+    ports.publish(Vec::new(), None);
+    let mut connection = ports.connect(ADMIN, true).await;
+
+    for _ in 0..3 {
+        assert!(request(&mut connection, "POST / HTTP/1.1").await.is_some());
+
+        // Longer than a connection to an application stays idle.
+        pause();
+        advance(Duration::from_secs(10)).await;
+        resume();
+    }
+    ports.mesh.has_metric(r#"handshakes_total{direction="outbound",outcome="succeeded"} 1"#).await;
+}
+
+#[tokio::test]
+async fn instance_that_fails_at_one_port_is_avoided_only_there() {
+    let ports = Ports::start(3).await;
+    ports.publish(Vec::new(), None);
+    let mut extension = PlanExtension::default();
+    extension.adaptive_backends.insert("web".into());
+    ports.mesh.upstream.apply_extended(ports.mesh.changed_plan(|_| {}), &extension);
+
+    let bodies = async |port| {
+        let mut bodies = Vec::new();
+        for _ in 0..30 {
+            bodies.extend(request(&mut ports.connect(port, true).await, "GET /fails-at/admin-1 HTTP/1.1").await);
+        }
+        bodies
+    };
+
+    assert_eq!(bodies(ADMIN).await.len(), 27);
+    assert!(bodies(MAIN).await.iter().any(|body| body.starts_with("http-1")));
+    ports.mesh.has_metric(r#"instances{peer="web",state="avoided"} 1"#).await;
 }
 
 #[tokio::test]

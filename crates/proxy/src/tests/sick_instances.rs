@@ -1,4 +1,4 @@
-//! Calls leave an instance that fails, hangs or is slow, although the catalog lists it as healthy.
+//! Calls leave an instance that fails or hangs, although the catalog lists it as healthy.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +16,7 @@ use super::http::{Mesh, listen};
 use super::pool::http2::{connect, soon};
 use crate::testing::head;
 
-/// What an instance does with each request. All instances fail `/broken`, and serve `/sound`.
+/// What an instance does with each request. All instances fail `/broken`, serve `/sound`, and never respond to `/watch`.
 #[derive(Clone, Copy, Debug)]
 enum Behaviour {
     Status(u16),
@@ -115,6 +115,7 @@ async fn serve(mesh: &mut Mesh, index: usize, behaviour: Behaviour) -> Arc<Atomi
                 let behaviour = match request.uri().path() {
                     "/broken" => Behaviour::Status(500),
                     "/sound" => HEALTHY,
+                    "/watch" => HANG,
                     _ => behaviour,
                 };
                 tasks.spawn(async move { drop(respond(behaviour, reply).await) });
@@ -167,28 +168,72 @@ async fn grpc_errors_and_timeouts_eject_but_the_clients_own_errors_do_not() {
 
 #[tokio::test]
 async fn default_balancer_leaves_a_sick_instance_in_the_callers_zone() {
-    let slow = Behaviour::Delay(Duration::from_millis(300));
-
-    for behaviour in [Behaviour::Status(500), Behaviour::Status(429), Behaviour::GrpcTrailers(8), slow, HANG] {
+    for (behaviour, reason) in
+        [(Behaviour::Status(500), "failing"), (Behaviour::GrpcTrailers(13), "failing"), (HANG, "slow")]
+    {
         let service = Service::start(&[behaviour, HEALTHY, HEALTHY]).await;
         service.warm_up().await;
         service.without_policy(|plan| service.prefer_the_first(plan));
 
-        assert_eq!(service.share(Duration::from_secs(1)).await, 3, "{behaviour:?}");
+        // Five calls raise the suspicion, and up to three more confirm it after the other zones have done better.
+        let share = service.share(Duration::from_secs(1)).await;
+        assert!((3..=8).contains(&share), "{behaviour:?}: {share}");
+        service.mesh.has_metric(&format!(r#"avoidances_total{{peer="web",reason="{reason}"}} 1"#)).await;
+    }
+}
+
+#[tokio::test]
+async fn avoided_instance_does_not_count_as_healthy() {
+    let service = Service::start(&[Behaviour::Status(500), HEALTHY, HEALTHY]).await;
+    service.warm_up().await;
+    service.without_policy(|_| {});
+
+    assert_eq!(service.share(Duration::MAX).await, 3);
+    service.mesh.has_metric(r#"instances{peer="web",state="avoided"} 1"#).await;
+    service.mesh.has_metric(r#"instances{peer="web",state="healthy"} 2"#).await;
+}
+
+#[tokio::test]
+async fn instance_that_is_slow_or_limits_a_client_stays_preferred() {
+    for behaviour in [Behaviour::Delay(Duration::from_millis(100)), Behaviour::Status(429), Behaviour::GrpcTrailers(8)]
+    {
+        let service = Service::start(&[behaviour, HEALTHY, HEALTHY]).await;
+        service.warm_up().await;
+        service.without_policy(|plan| service.prefer_the_first(plan));
+
+        assert_eq!(service.share(Duration::MAX).await, 30, "{behaviour:?}");
     }
 }
 
 #[tokio::test]
 async fn fast_errors_do_not_make_the_sound_instance_look_slow() {
-    // A 404 may be right, so that instance keeps its share.
-    for (status, expected) in [(404, 15), (500, 3)] {
-        let service = Service::start(&[Behaviour::Status(status), Behaviour::Delay(Duration::from_millis(280))]).await;
+    // A 302 or a 404 may be right, so that instance keeps its share.
+    for (status, expected) in [(302, 15), (404, 15), (500, 3)] {
+        let service = Service::start(&[Behaviour::Status(status), Behaviour::Delay(Duration::from_millis(80))]).await;
         service.warm_up().await;
         service.without_policy(|_| {});
 
-        // One more is a trial.
-        let share = service.share(Duration::MAX).await;
-        assert!((expected..=expected + 1).contains(&share), "{status}: {share}");
+        assert_eq!(service.share(Duration::MAX).await, expected, "{status}");
+    }
+}
+
+#[tokio::test]
+async fn watches_that_open_together_leave_the_shares_even() {
+    let service = Service::start(&[HEALTHY; 2]).await;
+    service.warm_up().await;
+    service.without_policy(|_| {});
+
+    let watches = join_all((0..10).map(|_| service.call("/watch")));
+    let calls = async {
+        // The proxy looks at a request without a response after 500 ms.
+        sleep(Duration::from_millis(700)).await;
+        assert_eq!(service.received.swap(0, Ordering::SeqCst), 5);
+        service.share(Duration::MAX).await
+    };
+
+    tokio::select! {
+        _ = watches => panic!("a watch has ended"),
+        share = calls => assert_eq!(share, 15),
     }
 }
 
@@ -198,13 +243,13 @@ async fn default_balancer_leaves_an_instance_that_hangs_while_the_request_is_ope
     service.warm_up().await;
     service.without_policy(|plan| service.prefer_the_first(plan));
 
-    for _ in 0..10 {
+    for _ in 0..15 {
         let request = Request::post("http://web/").body(()).unwrap();
         let (response, _body) = service.client.clone().send_request(request, false).unwrap();
         let _either = timeout(Duration::from_secs(1), response).await;
     }
-    // The fourth request may overtake the third's cancellation.
-    assert!(service.received.load(Ordering::SeqCst) <= 4);
+    service.mesh.has_metric(r#"avoidances_total{peer="web",reason="slow"} 1"#).await;
+    assert!(service.received.load(Ordering::SeqCst) <= 9);
 }
 
 #[tokio::test]

@@ -72,10 +72,8 @@ impl OutlierPolicy {
     pub(super) fn may_avoid(&self, symptom: Symptom, out: usize, total: usize) -> bool {
         match symptom {
             Symptom::Failure => !self.is_configured,
-            // Such an endpoint still does work, which the others must be able to take over.
-            Symptom::Overload | Symptom::Slowness => {
-                out * 100 <= self.max_ejection_percent.unwrap_or(100).min(50) as usize * total
-            }
+            // Such an endpoint may only be busy, and the others must be able to take over its work.
+            Symptom::Hang => out * 100 <= self.max_ejection_percent.unwrap_or(100).min(50) as usize * total,
         }
     }
 }

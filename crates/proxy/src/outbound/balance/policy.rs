@@ -1,11 +1,10 @@
 //! The load balancing policies.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use lictor_proxy_config::Balancing;
 use lictor_runtime::Rng;
-use tokio::time::Instant;
 
 use super::consistent::HashTable;
 use super::{Member, Pick};
@@ -20,6 +19,9 @@ const LOAD_FACTOR: usize = 2;
 pub(super) struct Policy {
     /// `None` for the default balancer.
     balancing: Option<Balancing>,
+    /// Set for a route table's backend, whose row does not change with `proxy-defaults`. While it is true, round robin
+    /// replaces the default balancer.
+    pub(super) round_robin_switch: Option<Arc<AtomicBool>>,
     /// The round robin position; 0 before the first pick. It outlives changes of the members.
     pub(super) cursor: Arc<AtomicU64>,
     /// Built at the first request that has a hash.
@@ -28,11 +30,13 @@ pub(super) struct Policy {
 
 impl Policy {
     pub(super) fn new(balancing: Option<Balancing>, cursor: Arc<AtomicU64>) -> Self {
-        Self { balancing, cursor, table: OnceLock::new() }
+        Self { balancing, round_robin_switch: None, cursor, table: OnceLock::new() }
     }
 
     pub(super) fn is_default(&self) -> bool {
-        self.balancing.is_none()
+        let is_switched = self.round_robin_switch.as_ref().is_some_and(|switch| switch.load(Ordering::Relaxed));
+
+        self.balancing.is_none() && !is_switched
     }
 
     /// Chooses one of `candidates`, which are ascending indexes into `members` and not empty. A hedged
@@ -41,8 +45,7 @@ impl Policy {
         &self,
         members: &[Member],
         candidates: &mut [usize],
-        Pick { hash, excluded, .. }: Pick<'_>,
-        now: Instant,
+        Pick { hash, excluded, port, .. }: Pick<'_>,
         rng: &dyn Rng,
     ) -> usize {
         if let [only] = candidates {
@@ -59,7 +62,7 @@ impl Policy {
         };
         let chosen = chosen.unwrap_or_else(|| candidates[rng.below(candidates.len() as u64) as usize]);
 
-        if self.is_default() { relief(members, candidates, chosen, now, rng).unwrap_or(chosen) } else { chosen }
+        if self.is_default() { relief(members, candidates, chosen, port, rng).unwrap_or(chosen) } else { chosen }
     }
 
     fn next(&self, members: &[Member], candidates: &[usize], rng: &dyn Rng) -> Option<usize> {
@@ -87,25 +90,32 @@ impl Policy {
     }
 }
 
-/// A random other candidate, if it should take the call because `chosen` is warming up or has far more load.
-fn relief(members: &[Member], candidates: &[usize], chosen: usize, now: Instant, rng: &dyn Rng) -> Option<usize> {
-    let own = &members[chosen];
-    let waiting = own.endpoint.waiting();
-    if waiting == 0 {
+/// Another candidate for the call, if far more requests wait at `chosen` than at each of two random others. One other is
+/// no majority: it may be fast because it is broken.
+fn relief(members: &[Member], candidates: &[usize], chosen: usize, port: Option<u16>, rng: &dyn Rng) -> Option<usize> {
+    let others = candidates.len() as u64 - 1;
+    if others < 2 {
         return None;
     }
 
-    let draw = rng.below(candidates.len() as u64 - 1) as usize;
-    let other_index = *candidates.iter().filter(|index| **index != chosen).nth(draw)?;
-    let other = &members[other_index];
-    let other_waiting = other.endpoint.waiting();
+    let own = &members[chosen];
+    let vitals = own.endpoint.vitals(port);
+    if vitals.waiting == 0 {
+        return None;
+    }
 
-    let vitals = own.endpoint.vitals();
-    let other_vitals = other.endpoint.vitals();
-    let is_busier = waiting * other.weight as usize > LOAD_FACTOR * (other_waiting + 1) * own.weight as usize;
-    let can_help = !other_vitals.is_cold(other_waiting, now) && other_vitals.is_as_sound_as(&vitals);
+    let other = |draw: u64| candidates.iter().copied().filter(|index| *index != chosen).nth(draw as usize);
+    let draw = rng.below(others);
+    let first = other(draw)?;
+    let second = other((draw + 1 + rng.below(others - 1)) % others)?;
 
-    (can_help && (is_busier || vitals.is_cold(waiting, now))).then_some(other_index)
+    let can_help = |index: usize| {
+        let helper = members[index].endpoint.vitals(port);
+        let is_less_busy =
+            vitals.waiting * members[index].weight as usize > LOAD_FACTOR * (helper.waiting + 1) * own.weight as usize;
+        is_less_busy && helper.is_as_sound_as(&vitals)
+    };
+    (can_help(first) && can_help(second)).then_some(first)
 }
 
 /// The least loaded for its weight among `choices` random candidates. Sampling avoids herding (Mitzenmacher, "The Power

@@ -1,22 +1,22 @@
-//! What the default balancer knows about one endpoint, and its verdicts. Pure: the time is an argument.
+//! What the default balancer knows about one port of an endpoint, and its verdicts. Pure: the time is an argument.
 //!
-//! A result is *bad* if it is a failure, an overload, or far slower than the other endpoints are. Each bad result adds
-//! to the endpoint's suspicion as much as it would be surprising at the others, and each good one takes some off (CUSUM;
-//! Page, "Continuous Inspection Schemes"). So errors and slow calls that all endpoints have move no traffic.
+//! A result is *bad* if it is a failure or a hang. Each bad result adds to the endpoint's suspicion as much as it would
+//! be surprising at the others, and each good one takes some off (CUSUM; Page, "Continuous Inspection Schemes"). So
+//! errors that all endpoints have move no traffic.
+//!
+//! Slowness is never a verdict. Avoiding a slow endpoint adds load to the others, which then get slow in turn.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A call is slow if it takes this many times the mean latency of most other endpoints, plus [`SLOW_MARGIN`].
-const SLOW_FACTOR: f32 = 5.0;
+/// A call hangs after this many times the mean latency of the slowest endpoint, plus [`HANG_MARGIN`].
+const HANG_FACTOR: f32 = 5.0;
 /// Covers scheduling, and the distance between zones.
-pub(super) const SLOW_MARGIN: Duration = Duration::from_millis(20);
-/// The others' mean latency in seconds while none has been called, as under a zone preference.
-const ASSUMED_LATENCY: f32 = 0.05;
-/// The weight of a new sample in the mean latency, and in the share of bad results.
+pub(super) const HANG_MARGIN: Duration = Duration::from_millis(20);
+/// The weight of a new sample in the mean latency, and in the shares of bad results and of rejections.
 const LATENCY_GAIN: f32 = 1.0 / 8.0;
-const BAD_SHARE_GAIN: f32 = 1.0 / 32.0;
+const SHARE_GAIN: f32 = 1.0 / 32.0;
 /// Equal endpoints differ by about this much in their shares of rejections.
 const REJECTED_MARGIN: f32 = 0.1;
 
@@ -30,64 +30,84 @@ const RELIEF: f32 = std::f32::consts::LN_2;
 /// The suspicion of a sick endpoint: three bad results in a row, beside endpoints that have none.
 const SICK: f32 = 11.0;
 const SUSPICION_MAX: f32 = 30.0;
-/// How long the suspicion of an endpoint without calls counts, and its share of bad results.
-const SUSPICION_LIFETIME: Duration = Duration::from_secs(10);
+/// So many bad results in a row, and no good one for at least this time, are sick whatever the suspicion.
+const DOWN_RUN: u8 = 5;
+const DOWN_TIME: Duration = Duration::from_secs(1);
+/// How long the results of an endpoint without calls count, and its share of bad results.
+const RESULT_LIFETIME: Duration = Duration::from_secs(10);
 const BAD_SHARE_LIFETIME: Duration = Duration::from_secs(300);
 
-/// An avoided endpoint gets one trial call after this many others, but within these times.
-const TRIAL_CALLS: u32 = 300;
-const TRIAL_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const TRIAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// While the others get no calls, as under a zone preference, this suspicion begins a comparison with them: five bad
+/// results in a row.
+const UNCOMPARED: f32 = 19.0;
 
-/// For this time from its first call, an endpoint gets one more concurrent request per [`WARM_UP_STEP`] good results.
-const WARM_UP_TIME: Duration = Duration::from_secs(30);
-const WARM_UP_STEP: usize = 4;
+/// The interval between the trials of an avoided endpoint grows with the age of its avoidance, within these limits. A busy
+/// caller makes one after every [`TRIAL_CALLS`], if that is sooner.
+const TRIAL_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const TRIAL_INTERVAL_AFTER_FAILURES: Duration = Duration::from_secs(5);
+const TRIAL_INTERVAL_MAX: Duration = Duration::from_secs(300);
+const TRIAL_CALLS: u32 = 300;
+/// The good results in a row that end an avoidance for failures. One is enough while the others' share of bad results
+/// is above [`COMMON_SHARE`].
+const PROBATION: u8 = 5;
+const COMMON_SHARE: f32 = 0.15;
 
 /// What is wrong with a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Symptom {
     Failure,
-    Overload,
-    Slowness,
+    /// The call is overdue or has timed out, and the endpoint has responded to no other since it was sent.
+    Hang,
 }
 
 impl Symptom {
-    /// Describes the endpoint, in logs and summaries.
-    pub(super) fn reason(self) -> &'static str {
+    /// Describes the endpoint, in logs, summaries and metrics.
+    pub(crate) fn reason(self) -> &'static str {
         match self {
             Self::Failure => "failing",
-            Self::Overload => "overloaded",
-            Self::Slowness => "slow",
+            // The traffic API has released this name.
+            Self::Hang => "slow",
         }
     }
 }
 
-/// One endpoint's recent results.
+/// The recent results at one port of an endpoint.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Vitals {
+    /// The requests that await a response head.
+    pub(super) waiting: usize,
     /// The mean time until a response head, in seconds.
     latency: Option<f32>,
     bad_share: f32,
-    /// The share of responses that blame the client, as a broken endpoint's may all do.
+    /// Approaches 1 with the number of results. Before that, `bad_share` is too low by this factor.
+    maturity: f32,
+    /// The share of responses that redirect or blame the client, as a broken endpoint's may all do.
     rejected_share: f32,
     /// Whether a gRPC call has failed after a sound response head.
     fails_late: bool,
-    /// Whether its latest call could not have gone to every endpoint, as under a zone preference.
-    is_preferred: bool,
     suspicion: f32,
-    good_results: usize,
-    first_call: Option<Instant>,
+    /// Its bad results in a row.
+    bad_run: u8,
+    last_response: Option<Instant>,
+    last_good: Option<Instant>,
     last_result: Option<Instant>,
+    /// Whether each bad result sends its next call to another endpoint, to show whether that does better.
+    is_compared: bool,
+    passes_next_call: bool,
     avoidance: Option<Avoidance>,
 }
 
 #[derive(Clone, Copy)]
 struct Avoidance {
     symptom: Symptom,
+    /// How long the call that caused it had waited.
+    waited: Duration,
     since: Instant,
     last_trial: Instant,
     /// The calls since then.
     passed_over: u32,
+    /// Its good results in a row. After the first, it gets its calls on probation.
+    good_trials: u8,
 }
 
 /// What follows from a bad result.
@@ -99,43 +119,57 @@ pub(super) enum Verdict {
     AllSick,
 }
 
-impl Vitals {
-    /// Whether a call that takes `latency` is slow beside the `others`.
-    pub(super) fn is_slow(&self, latency: Duration, others: impl Iterator<Item = Self>) -> bool {
-        let bound = latency.saturating_sub(SLOW_MARGIN).as_secs_f32() / SLOW_FACTOR;
-        let mut measured = 0;
-        let mut faster = 0;
-        let mut has_untried = false;
-
-        for other in others {
-            has_untried |= other.first_call.is_none();
-            if let Some(mean) = other.latency {
-                measured += 1;
-                faster += usize::from(mean < bound);
-            }
-        }
-
-        if measured == 0 {
-            // Without a preference the others get the next calls, which then show their real latency.
-            return self.is_preferred && has_untried && ASSUMED_LATENCY < bound;
-        }
-
-        // A majority, so that one fast endpoint does not get all calls.
-        2 * faster > measured
+impl Avoidance {
+    /// Whether a good result of a call that was `sent` then counts towards its end. One from before it does: an endpoint
+    /// that still works off its queue was only overloaded. One from a probation that has failed since does not.
+    fn counts(&self, sent: Instant) -> bool {
+        sent < self.since || sent >= self.last_trial || self.good_trials > 0
     }
 
-    pub(super) fn add_latency(&mut self, latency: Duration) {
+    fn trial_interval(&self) -> Duration {
+        if self.passed_over > TRIAL_CALLS {
+            return TRIAL_INTERVAL_MIN;
+        }
+
+        let age = self.last_trial.duration_since(self.since);
+        match self.symptom {
+            // A hang is often a short pause.
+            Symptom::Hang => age.clamp(TRIAL_INTERVAL_MIN, TRIAL_INTERVAL_MAX),
+            Symptom::Failure => (2 * age).clamp(TRIAL_INTERVAL_AFTER_FAILURES, TRIAL_INTERVAL_MAX),
+        }
+    }
+}
+
+impl Vitals {
+    /// Whether a call that has waited `since` then hangs, beside `all` endpoints.
+    pub(super) fn is_hanging(&self, since: Instant, all: impl Iterator<Item = Self>, now: Instant) -> bool {
+        if self.last_response.is_some_and(|response| response > since) {
+            return false;
+        }
+
+        // The slowest, so that a fast broken endpoint cannot make a sound one look bad.
+        let usual = all.filter_map(|vitals| vitals.latency).fold(0.0, f32::max);
+        now.duration_since(since).saturating_sub(HANG_MARGIN).as_secs_f32() > HANG_FACTOR * usual
+    }
+
+    /// Counts a response head that is no failure. Returns whether it ends an avoidance.
+    pub(super) fn add_response(&mut self, latency: Duration, is_rejection: bool, now: Instant) -> bool {
         let sample = latency.as_secs_f32();
-        // The mean of an avoided endpoint would take many trials to follow its recovery.
-        let mean = self.latency.filter(|_| !self.is_avoided()).unwrap_or(sample);
+        let mean = self.latency.unwrap_or(sample);
 
         self.latency = Some(mean + (sample - mean) * LATENCY_GAIN);
-        self.rejected_share *= 1.0 - BAD_SHARE_GAIN;
+        self.rejected_share += (f32::from(is_rejection) - self.rejected_share) * SHARE_GAIN;
+        self.last_response = Some(now);
+
+        let has_recovered = self.symptom() == Some(Symptom::Hang) && !self.fails_late;
+        if has_recovered {
+            self.recover();
+        }
+        has_recovered
     }
 
-    /// Takes the place of [`Self::add_latency`] for a response that blames the client.
-    pub(super) fn add_rejection(&mut self) {
-        self.rejected_share += (1.0 - self.rejected_share) * BAD_SHARE_GAIN;
+    pub(super) fn has_succeeded_since(&self, time: Instant) -> bool {
+        self.last_good.is_some_and(|good| good > time)
     }
 
     pub(super) fn add_late_failure(&mut self) {
@@ -144,103 +178,161 @@ impl Vitals {
 
     /// Whether a sound response head is the result of a trial, which may be a stream that stays open for hours.
     pub(super) fn recovers_by_head(&self) -> bool {
-        self.is_avoided() && !self.fails_late
+        self.avoidance.is_some() && !self.fails_late
     }
 
     /// Counts a good result of a call that was `sent` then. Returns whether it ends an avoidance.
     pub(super) fn add_good(&mut self, sent: Instant, now: Instant) -> bool {
-        self.bad_share *= 1.0 - BAD_SHARE_GAIN;
+        self.add_result(false, now);
         self.suspicion = (self.suspicion - RELIEF).max(0.0);
-        self.good_results = self.good_results.saturating_add(1);
-        self.last_result = Some(now);
+        self.is_compared &= self.suspicion > 0.0;
+        self.last_good = Some(now);
 
-        let has_recovered = self.avoidance.is_some_and(|avoidance| avoidance.since < sent);
+        let Some(avoidance) = self.avoidance.as_mut().filter(|avoidance| avoidance.counts(sent)) else { return false };
+        avoidance.good_trials += 1;
+
+        let has_recovered = avoidance.good_trials == PROBATION;
         if has_recovered {
-            // It warms up again, and two early bad results take it out.
-            *self = Self { latency: self.latency, suspicion: SICK / 2.0, last_result: Some(now), ..Self::default() };
+            self.recover();
         }
         has_recovered
     }
 
-    /// Counts a bad result. `others` are the other endpoints that get calls.
+    /// Counts a bad result. `others` are the other endpoints that may get calls.
     pub(super) fn add_bad(&mut self, others: &[Self], now: Instant) -> Verdict {
-        let shares: f32 = others.iter().map(|other| other.bad_share(now)).sum();
-        let usual_share = (SHARE_MARGIN * shares / others.len().max(1) as f32).clamp(SOUND_SHARE, SICK_SHARE);
+        // The last endpoint can only be compared with its own past.
+        let baseline = if others.is_empty() { std::slice::from_ref(self) } else { others };
+        let usual_share = (SHARE_MARGIN * pooled_bad_share(baseline, now)).clamp(SOUND_SHARE, SICK_SHARE);
 
-        self.bad_share += (1.0 - self.bad_share) * BAD_SHARE_GAIN;
+        self.add_result(true, now);
         self.suspicion = (self.suspicion + (SICK_SHARE / usual_share).ln()).min(SUSPICION_MAX);
-        self.last_result = Some(now);
 
-        if self.is_avoided() {
-            Verdict::Inconclusive
-        } else if self.is_sick(now) && others.iter().all(|other| other.is_sick(now)) {
-            Verdict::AllSick
-        } else if others.iter().any(|other| self.suspicion >= other.suspicion(now) + SICK) {
-            Verdict::Sick
-        } else {
-            Verdict::Inconclusive
+        if let Some(avoidance) = &mut self.avoidance {
+            if avoidance.good_trials > 0 && usual_share > COMMON_SHARE {
+                // A sound endpoint would often fail its probation too.
+                self.recover();
+            } else {
+                // Its backoff goes on, so that an endpoint that fails only some calls stays out too.
+                avoidance.good_trials = 0;
+            }
+            return Verdict::Inconclusive;
         }
+        if self.is_sick(now) && others.iter().all(|other| other.is_sick(now)) {
+            return Verdict::AllSick;
+        }
+
+        // An endpoint that has had no calls meanwhile might have failed them too.
+        let mut compared = others
+            .iter()
+            .filter(|other| other.has_result_within(RESULT_LIFETIME, now) && other.last_result > self.last_good);
+        if compared.clone().next().is_none() && self.suspicion >= UNCOMPARED {
+            // The results so far could not be compared, so a verdict takes two further bad ones.
+            self.suspicion = SICK / 3.0;
+            self.is_compared = true;
+        }
+        self.passes_next_call = self.is_compared;
+
+        // Beside frequent shared failures the test needs many results, which take a quiet caller long.
+        let is_down = self.is_down(now);
+        // An endpoint that redirects or rejects every call has no failures, and is no better.
+        let fails_less = |other: &Self| self.suspicion >= other.suspicion + SICK && !other.rejects_more_than(self);
+        let does_better = |other: &Self| other.bad_run == 0 && (is_down || fails_less(other));
+        if compared.any(does_better) { Verdict::Sick } else { Verdict::Inconclusive }
     }
 
-    pub(super) fn avoid(&mut self, symptom: Symptom, now: Instant) {
-        self.avoidance = Some(Avoidance { symptom, since: now, last_trial: now, passed_over: 0 });
+    pub(super) fn avoid(&mut self, symptom: Symptom, waited: Duration, now: Instant) {
+        self.is_compared = false;
+        self.passes_next_call = false;
+        self.avoidance =
+            Some(Avoidance { symptom, waited, since: now, last_trial: now, passed_over: 0, good_trials: 0 });
     }
 
     pub(super) fn end_avoidance(&mut self) {
         self.avoidance = None;
     }
 
+    /// How long the call had waited for whose hang it is avoided.
+    pub(super) fn hang(&self) -> Option<Duration> {
+        self.avoidance.filter(|avoidance| avoidance.symptom == Symptom::Hang).map(|avoidance| avoidance.waited)
+    }
+
+    /// Whether its calls take nearly as long as a `hang` elsewhere, so that it cannot take over that endpoint's work.
+    pub(super) fn is_backlogged(&self, hang: Duration) -> bool {
+        self.latency.is_some_and(|mean| mean > hang.as_secs_f32() / 2.0)
+    }
+
     pub(super) fn is_avoided(&self) -> bool {
-        self.avoidance.is_some()
+        self.symptom().is_some()
     }
 
     /// What it is avoided for.
     pub(super) fn symptom(&self) -> Option<Symptom> {
-        self.avoidance.map(|avoidance| avoidance.symptom)
+        self.avoidance.filter(|avoidance| avoidance.good_trials == 0).map(|avoidance| avoidance.symptom)
     }
 
-    /// Counts a call that it could get, while `waiting` requests await its response. Returns whether others should.
-    pub(super) fn passes(&mut self, waiting: usize, now: Instant) -> bool {
-        let Some(avoidance) = &mut self.avoidance else { return false };
-        avoidance.passed_over = avoidance.passed_over.saturating_add(1);
+    /// Counts a call that it could get. Returns whether another endpoint should get it.
+    pub(super) fn passes(&mut self, now: Instant) -> bool {
+        let Some(avoidance) = &mut self.avoidance else { return std::mem::take(&mut self.passes_next_call) };
 
-        let interval = if avoidance.passed_over > TRIAL_CALLS { TRIAL_INTERVAL_MIN } else { TRIAL_INTERVAL_MAX };
-        // A trial would hang like the requests before it.
-        waiting > 0 || now < avoidance.last_trial + interval
+        avoidance.passed_over = avoidance.passed_over.saturating_add(1);
+        avoidance.good_trials == 0 && now < avoidance.last_trial + avoidance.trial_interval()
     }
 
     /// Counts a call that it gets.
-    pub(super) fn add_call(&mut self, is_preferred: bool, now: Instant) {
-        self.is_preferred = is_preferred;
-        self.first_call.get_or_insert(now);
-
+    pub(super) fn add_call(&mut self, now: Instant) {
         if let Some(avoidance) = &mut self.avoidance {
             avoidance.last_trial = now;
             avoidance.passed_over = 0;
         }
     }
 
-    /// Whether it is too new for another request beside those that are `waiting`.
-    pub(super) fn is_cold(&self, waiting: usize, now: Instant) -> bool {
-        waiting > self.good_results / WARM_UP_STEP && self.first_call.is_none_or(|first| now < first + WARM_UP_TIME)
-    }
-
     /// Whether its results are no worse than those of `other`. One that fails fast has little load, too.
     pub(super) fn is_as_sound_as(&self, other: &Self) -> bool {
         self.suspicion <= other.suspicion
             && self.bad_share <= other.bad_share + SOUND_SHARE
-            && self.rejected_share <= other.rejected_share + REJECTED_MARGIN
+            && !self.rejects_more_than(other)
+    }
+
+    fn rejects_more_than(&self, other: &Self) -> bool {
+        self.rejected_share > other.rejected_share + REJECTED_MARGIN
+    }
+
+    fn add_result(&mut self, is_bad: bool, now: Instant) {
+        self.bad_share += (f32::from(is_bad) - self.bad_share) * SHARE_GAIN;
+        self.bad_run = if is_bad { self.bad_run.saturating_add(1) } else { 0 };
+        self.maturity += (1.0 - self.maturity) * SHARE_GAIN;
+        self.last_result = Some(now);
+    }
+
+    fn recover(&mut self) {
+        self.avoidance = None;
+        self.fails_late = false;
+        self.suspicion = 0.0;
+    }
+
+    /// Whether it has only had bad results for longer than its queue explains.
+    fn is_down(&self, now: Instant) -> bool {
+        let limit = DOWN_TIME.max(Duration::from_secs_f32(HANG_FACTOR * self.latency.unwrap_or(0.0)));
+
+        self.bad_run >= DOWN_RUN && self.last_good.is_none_or(|good| now > good + limit)
     }
 
     fn is_sick(&self, now: Instant) -> bool {
-        self.suspicion(now) >= SICK || self.bad_share(now) >= SICK_SHARE
+        self.has_result_within(RESULT_LIFETIME, now) && self.suspicion >= SICK
+            || self.has_result_within(BAD_SHARE_LIFETIME, now) && self.bad_share >= SICK_SHARE
     }
 
-    fn suspicion(&self, now: Instant) -> f32 {
-        if self.last_result.is_some_and(|last| now < last + SUSPICION_LIFETIME) { self.suspicion } else { 0.0 }
+    fn has_result_within(&self, lifetime: Duration, now: Instant) -> bool {
+        self.last_result.is_some_and(|last| now < last + lifetime)
     }
+}
 
-    fn bad_share(&self, now: Instant) -> f32 {
-        if self.last_result.is_some_and(|last| now < last + BAD_SHARE_LIFETIME) { self.bad_share } else { 0.0 }
-    }
+/// The share of bad results of all `endpoints` together. A new one, or one without calls, does not lower it.
+fn pooled_bad_share(endpoints: &[Vitals], now: Instant) -> f32 {
+    let called = endpoints.iter().filter(|vitals| vitals.has_result_within(BAD_SHARE_LIFETIME, now));
+    let shares: f32 = called.clone().map(|vitals| vitals.bad_share).sum();
+    let maturity: f32 = called.map(|vitals| vitals.maturity).sum();
+
+    // A few results prove little, so they count for less.
+    shares / maturity.max(0.5)
 }

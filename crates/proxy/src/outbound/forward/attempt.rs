@@ -110,12 +110,12 @@ impl Forward<'_> {
 
         let head = self.head_for(endpoint)?;
         let link = connection.link().clone();
-        let mut observation = Observation::begin(target, endpoint, exchange, connector.port.is_none());
+        let mut observation = Observation::begin(target, endpoint, exchange, connector.port);
         let sent = tokio::select! {
             biased;
             sent = connection.send(head, self.body.attempt(self.hop), exchange) => sent,
             error = self.abandoned(&link, endpoint, backend, pick, &mut observation) => {
-                observation.failed("reset");
+                observation.reset();
                 tried.push(Arc::clone(endpoint));
                 return Ok((target, Err(error)));
             }
@@ -128,7 +128,7 @@ impl Forward<'_> {
                 match hand_back {
                     // One empty route must not eject the gateway for the others.
                     Some(HandBack::Empty) => drop(observation),
-                    Some(HandBack::Unreachable) => observation.failed("5xx"),
+                    Some(HandBack::Unreachable) => observation.unreachable(),
                     None => {
                         status = observation.responded(&response.head, self.hop == Hop::Http2, &destination.backend)
                     }
@@ -201,7 +201,7 @@ impl Forward<'_> {
         // A server may close an idle connection at any time.
         let is_expected = is_reused && sent.kind.allows_resend(&self.request.head.method);
         if !is_expected {
-            observation.failed("reset");
+            observation.reset();
         }
 
         // A closed connection is no reason to take a key from its instance.

@@ -10,9 +10,9 @@ use crate::head::ResponseHead;
 use crate::http::exchange::{Exchange, Outcome};
 use crate::http::failure::Failure;
 use crate::http::message::{self, GRPC_SERVER_ERRORS};
-use crate::outbound::balance::{Backend, Endpoint, Symptom, Target, Waiting};
+use crate::outbound::balance::{Backend, Endpoint, Scoring, Symptom, Target, Waiting};
 
-const GRPC_RESOURCE_EXHAUSTED: u8 = 8;
+const GRPC_DEADLINE_EXCEEDED: u8 = 4;
 /// After this time without a response head, a request counts as a stream and no longer as load.
 const WAIT_MAX: Duration = Duration::from_secs(16);
 
@@ -28,52 +28,55 @@ pub(super) struct PendingStatus {
     backend: Arc<Backend>,
     endpoint: Arc<Endpoint>,
     exchange: Arc<Exchange>,
-    timing: Option<Timing>,
+    scoring: Option<Scoring>,
+    is_at_main_port: bool,
 }
 
 struct Call<'a> {
     target: &'a Target,
     endpoint: &'a Arc<Endpoint>,
     exchange: &'a Arc<Exchange>,
-    /// Only the default balancer needs it.
-    timing: Option<Timing>,
-    /// An instance's health is that of its main port, so no other call counts.
+    /// Set under the default balancer.
+    scoring: Option<Scoring>,
+    /// Outlier detection counts no other call.
     is_at_main_port: bool,
 }
 
+/// How an attempt has failed.
 #[derive(Clone, Copy)]
-struct Timing {
-    sent: Instant,
-    /// Whether the balancer has its result already, because it was slow.
-    is_counted: bool,
-}
-
-/// When an attempt is measured.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Moment {
-    Waiting,
-    Responded,
-    Cancelled,
+enum Fault {
+    /// A server error.
+    Status,
+    /// The instance reports that its own time limit has expired.
+    DeadlineStatus,
+    Reset,
+    /// The route's timeout has expired.
+    Timeout,
 }
 
 impl<'a> Observation<'a> {
+    /// `port` is the application's, unless it is the main port.
     pub(super) fn begin(
         target: &'a Target,
         endpoint: &'a Arc<Endpoint>,
         exchange: &'a Arc<Exchange>,
-        is_at_main_port: bool,
+        port: Option<u16>,
     ) -> Self {
-        let timing =
-            (is_at_main_port && target.is_adaptive()).then(|| Timing { sent: Instant::now(), is_counted: false });
-        let waiting = timing.map(|_| endpoint.wait());
+        let (scoring, waiting) = Scoring::begin(target, endpoint, port, Instant::now).unzip();
+        let call = Call { target, endpoint, exchange, scoring, is_at_main_port: port.is_none() };
 
-        Self { call: Call { target, endpoint, exchange, timing, is_at_main_port }, waiting, is_finished: false }
+        Self { call, waiting, is_finished: false }
     }
 
-    /// Counts the attempt as soon as it is slow, because a hanging instance yields no result. It has `waited` already.
+    /// Counts the attempt as soon as it hangs, because it may never have a result. It has `waited` already.
     pub(super) async fn follow(&mut self, mut waited: Duration) {
         while self.waiting.is_some() && waited < WAIT_MAX {
-            self.call.measure(Moment::Waiting);
+            // Until the request has ended, the instance may be waiting for the client.
+            let request_ended = self.call.exchange.outcome().request_ended;
+            if request_ended.is_some() {
+                self.call.check_for_hang(request_ended);
+            }
+
             sleep(waited).await;
             waited *= 2;
         }
@@ -88,44 +91,48 @@ impl<'a> Observation<'a> {
         backend: &Arc<Backend>,
     ) -> Option<PendingStatus> {
         self.is_finished = true;
+        let Call { target, endpoint, exchange, scoring, is_at_main_port } = self.call;
         let is_grpc = is_http2 && head.status == StatusCode::OK && message::is_grpc(&head.headers);
         let grpc_status = if is_grpc { message::grpc_status(&head.headers) } else { None };
 
-        let symptom = match head.status {
-            StatusCode::TOO_MANY_REQUESTS => Some(Symptom::Overload),
-            status if status.is_server_error() => Some(Symptom::Failure),
-            _ => grpc_status.and_then(grpc_symptom),
+        let fault = match head.status {
+            StatusCode::GATEWAY_TIMEOUT => Some(Fault::DeadlineStatus),
+            status if status.is_server_error() => Some(Fault::Status),
+            _ => grpc_status.and_then(grpc_fault),
         };
-        // The speed of an error says nothing about the instance's work.
-        if symptom.is_none() && self.call.timing.is_some() {
-            if head.status.is_client_error() || grpc_status.is_some_and(|status| status != 0) {
-                self.call.endpoint.observe_rejection();
-            } else {
-                self.call.measure(Moment::Responded);
-            }
+        if let Some(scoring) = scoring.filter(|_| fault.is_none()) {
+            let is_rejection = head.status.as_u16() >= 300 || grpc_status.is_some_and(|status| status != 0);
+            let request_ended = exchange.outcome().request_ended;
+            scoring.responded(target, endpoint, is_rejection, awaited_since(scoring, request_ended), Instant::now());
         }
 
-        if is_grpc && grpc_status.is_none() && self.call.is_at_main_port {
-            if self.call.timing.is_some() && self.call.endpoint.recovers_by_head() {
-                self.call.count(None, "");
-            }
-
-            let Call { endpoint, exchange, timing, .. } = self.call;
-            return Some(PendingStatus {
-                backend: Arc::clone(backend),
-                endpoint: Arc::clone(endpoint),
-                exchange: Arc::clone(exchange),
-                timing,
-            });
+        if !is_grpc || grpc_status.is_some() {
+            self.call.count(fault);
+            return None;
         }
-        self.call.count(symptom, "5xx");
-        None
+
+        if scoring.is_some_and(|scoring| scoring.recovers_by_head(endpoint)) {
+            self.call.count(None);
+        }
+        Some(PendingStatus {
+            backend: Arc::clone(backend),
+            endpoint: Arc::clone(endpoint),
+            exchange: Arc::clone(exchange),
+            scoring,
+            is_at_main_port,
+        })
     }
 
-    /// Counts a failure. `reason` is the label of an ejection that follows.
-    pub(super) fn failed(mut self, reason: &'static str) {
+    /// Counts a connection that has broken, or that the instance's host does not acknowledge.
+    pub(super) fn reset(mut self) {
         self.is_finished = true;
-        self.call.count(Some(Symptom::Failure), reason);
+        self.call.count(Some(Fault::Reset));
+    }
+
+    /// Counts that the instance's proxy cannot reach the application.
+    pub(super) fn unreachable(mut self) {
+        self.is_finished = true;
+        self.call.count(Some(Fault::Status));
     }
 }
 
@@ -137,76 +144,96 @@ impl Drop for Observation<'_> {
 
         let failure = self.call.exchange.outcome().failure;
         if matches!(failure, Some(Failure::RequestTimeout | Failure::IdleTimeout)) {
-            self.call.count(Some(Symptom::Failure), "timeout");
+            self.call.count(Some(Fault::Timeout));
         } else {
-            // A client with a deadline of its own cancels the request.
-            self.call.measure(Moment::Cancelled);
+            // A client with a deadline of its own cancels the request, and some end it just before that.
+            self.call.check_for_hang(None);
         }
     }
 }
 
 impl Drop for PendingStatus {
     fn drop(&mut self) {
-        let Self { backend, endpoint, exchange, timing } = &*self;
+        let Self { ref backend, ref endpoint, ref exchange, scoring, is_at_main_port } = *self;
         let Outcome { grpc_status, failure, sent, .. } = *exchange.outcome();
-        let (symptom, reason) = match failure {
-            Some(Failure::Reset) => (Some(Symptom::Failure), "5xx"),
-            Some(Failure::RequestTimeout | Failure::IdleTimeout) if sent == 0 => (Some(Symptom::Failure), "timeout"),
+        let fault = match failure {
+            Some(Failure::Reset) => Some(Fault::Status),
+            Some(Failure::RequestTimeout | Failure::IdleTimeout) if sent == 0 => Some(Fault::Timeout),
             // A quiet watch ends like this, and so does a call that hangs.
             _ if sent == 0 && grpc_status.is_none() => return,
             // Without a status, the client or the proxy has ended a stream that the instance was serving.
-            _ => (grpc_status.and_then(grpc_symptom), "5xx"),
+            _ => grpc_status.and_then(grpc_fault),
         };
 
-        if symptom.is_some() {
-            endpoint.observe_late_failure();
+        if let Some(scoring) = scoring.filter(|_| fault.is_some()) {
+            scoring.fails_late(endpoint);
         }
         let target = backend.target_of(endpoint);
-        Call { target, endpoint, exchange, timing: *timing, is_at_main_port: true }.count(symptom, reason);
+        Call { target, endpoint, exchange, scoring, is_at_main_port }.count(fault);
     }
 }
 
 impl Call<'_> {
-    /// Compares the time so far with the other instances' latency.
-    fn measure(&mut self, moment: Moment) {
-        let Some(timing) = &mut self.timing else { return };
-        let request_ended = match (moment, self.exchange.outcome().request_ended) {
-            // The instance may be waiting for the client.
-            (Moment::Waiting, None) => return,
-            // Some clients end a request just before they cancel it.
-            (Moment::Cancelled, _) | (Moment::Responded, None) => timing.sent,
-            (_, Some(ended)) => ended,
-        };
+    fn check_for_hang(&mut self, request_ended: Option<Instant>) {
+        let Some(scoring) = &mut self.scoring else { return };
 
-        let now = Instant::now();
-        let latency = now.duration_since(timing.sent.max(request_ended));
-        let is_slow = !timing.is_counted && self.target.is_slow(self.endpoint, latency, now);
-        if moment == Moment::Responded || is_slow {
-            self.endpoint.observe_latency(latency);
-        }
-        if is_slow {
-            timing.is_counted = true;
-            self.target.observe_result(self.endpoint, Some(Symptom::Slowness), timing.sent, now);
+        let since = awaited_since(*scoring, request_ended);
+        if scoring.check_for_hang(self.target, self.endpoint, since, Instant::now()) {
+            self.exchange.count_avoidance(Symptom::Hang.reason());
         }
     }
 
-    fn count(&self, symptom: Option<Symptom>, reason: &'static str) {
-        let Self { target, endpoint, exchange, timing, is_at_main_port: true } = *self else { return };
-        if let Some(Timing { sent, is_counted: false }) = timing {
-            target.observe_result(endpoint, symptom, sent, Instant::now());
+    fn count(&self, fault: Option<Fault>) {
+        let Self { target, endpoint, exchange, scoring, is_at_main_port } = *self;
+        if let Some(symptom) = scoring.and_then(|scoring| self.score(scoring, fault)) {
+            exchange.count_avoidance(symptom.reason());
         }
 
-        if symptom != Some(Symptom::Failure) {
-            target.observe_success(endpoint);
-        } else if target.observe_failure(endpoint, Instant::now(), &*exchange.client.rng) {
-            exchange.count_ejection(reason);
+        if !is_at_main_port {
+            return;
+        }
+        let Some(fault) = fault else { return target.observe_success(endpoint) };
+        if target.observe_failure(endpoint, Instant::now(), &*exchange.client.rng) {
+            exchange.count_ejection(fault.label());
+        }
+    }
+
+    /// Reports the result to the default balancer. Returns why the instance is avoided, if that follows.
+    fn score(&self, scoring: Scoring, fault: Option<Fault>) -> Option<Symptom> {
+        let Self { target, endpoint, .. } = *self;
+        let now = Instant::now();
+
+        match fault {
+            None => {
+                scoring.succeeded(target, endpoint, now);
+                None
+            }
+            Some(Fault::Timeout) => scoring.timed_out(target, endpoint, now).then_some(Symptom::Hang),
+            Some(Fault::DeadlineStatus) if scoring.is_overtaken(endpoint) => None,
+            Some(_) => scoring.failed(target, endpoint, now).then_some(Symptom::Failure),
         }
     }
 }
 
-fn grpc_symptom(status: u8) -> Option<Symptom> {
+impl Fault {
+    /// The `reason` of an ejection, in the metrics.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Status | Self::DeadlineStatus => "5xx",
+            Self::Reset => "reset",
+            Self::Timeout => "timeout",
+        }
+    }
+}
+
+/// Since when the instance has owed its response. The time of an upload is the client's.
+fn awaited_since(scoring: Scoring, request_ended: Option<Instant>) -> Instant {
+    request_ended.map_or(scoring.sent(), |ended| ended.max(scoring.sent()))
+}
+
+fn grpc_fault(status: u8) -> Option<Fault> {
     match status {
-        GRPC_RESOURCE_EXHAUSTED => Some(Symptom::Overload),
-        _ => GRPC_SERVER_ERRORS.contains(&status).then_some(Symptom::Failure),
+        GRPC_DEADLINE_EXCEEDED => Some(Fault::DeadlineStatus),
+        _ => GRPC_SERVER_ERRORS.contains(&status).then_some(Fault::Status),
     }
 }

@@ -72,8 +72,8 @@ impl TableBackend {
         });
         let earlier = before.and_then(|it| it.endpoints.as_ref()).map(|it| &it.targets[0]);
         let endpoints = groups.map(|groups| {
-            let target =
-                Target::of_endpoints(&name(&row.id), endpoints(groups, tls.as_ref(), earlier, context), earlier);
+            let endpoints = endpoints(groups, tls.as_ref(), earlier, context);
+            let target = Target::of_endpoints(&name(&row.id), endpoints, Arc::clone(&context.is_round_robin), earlier);
             let limiter = Arc::clone(&context.limiter);
             Arc::new(Backend { targets: vec![target], connect_timeout: CONNECT_TIMEOUT, limiter })
         });

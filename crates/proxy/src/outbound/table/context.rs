@@ -1,13 +1,14 @@
 //! What the route tables of one process share.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
-use lictor_agent_core::proxy::plans::registration;
+use lictor_agent_core::proxy::plans::{defaults_to_round_robin, registration};
 use lictor_identity::SpiffeId;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::transport::Boxed;
-use lictor_types::{Answer, Consistency, Query, Read};
+use lictor_types::{Answer, Consistency, NodeService, Query, Read};
 use tokio::sync::Semaphore;
 
 use super::chain::SUBSCRIPTIONS_MAX;
@@ -36,6 +37,8 @@ pub struct RouteContext {
     pub(super) subscriptions: Arc<Semaphore>,
     /// A sidecar's access log. A gateway's listeners bring their own.
     pub(super) access_log: ArcSwapOption<AccessLog>,
+    /// Whether round robin replaces the default balancer.
+    pub(super) is_round_robin: Arc<AtomicBool>,
     local_edge: OnceLock<Arc<EdgeMetrics>>,
 }
 
@@ -69,16 +72,24 @@ impl RouteContext {
             limiter: Arc::default(),
             subscriptions: Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX)),
             access_log: ArcSwapOption::empty(),
+            is_round_robin: Arc::default(),
             local_edge: OnceLock::new(),
         })
     }
 
-    /// Follows the access log that `proxy-defaults` sets, for the routes of Services. Runs until dropped.
+    /// Selects the balancer that `proxy`, a registration merged with `proxy-defaults`, sets for backends without a policy.
+    #[doc(hidden)]
+    pub fn select_balancer(&self, proxy: &NodeService) {
+        self.is_round_robin.store(defaults_to_round_robin(proxy), Ordering::Relaxed);
+    }
+
+    /// Follows the access log and the balancer that `proxy-defaults` sets, for the routes of Services. Runs until dropped.
     pub fn follow_access_log(&self) -> Boxed<'_, ()> {
         Box::pin(async move {
             let Ok(own) = self.on_demand.own_names().0.parse() else { return };
             let observe = |read: Read| match read.answer {
                 Answer::Completed(proxy) => {
+                    self.select_balancer(&proxy);
                     let settings = lictor_proxy_config::AccessLog::of(&proxy);
                     self.access_log.store(AccessLog::of(settings, self.access_log.load_full().as_ref()));
                 }

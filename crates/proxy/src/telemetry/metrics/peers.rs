@@ -26,6 +26,8 @@ const FIXED_SERIES: usize = BUCKETS.len() + 6;
 pub(super) const RETENTION: Duration = Duration::from_secs(600);
 pub(super) const OTHER: &str = "other";
 
+const AVOIDANCES: Family =
+    Family::new("lictor_sidecar_avoidances_total", "Instances that the default balancer has begun to avoid.");
 const EJECTIONS: Family = Family::new("lictor_sidecar_ejections_total", "Instances ejected, by their last failure.");
 const REQUEST_DURATION: Family =
     Family::new("lictor_sidecar_request_duration_seconds", "Time from a request's head to the end of its response.");
@@ -60,6 +62,7 @@ struct Values {
     durations: Histogram,
     retries: BTreeMap<&'static str, u64>,
     ejections: BTreeMap<&'static str, u64>,
+    avoidances: BTreeMap<&'static str, u64>,
     /// Since when nothing has referred to the peer.
     unused_since: Option<Instant>,
 }
@@ -73,6 +76,7 @@ impl Default for Values {
             durations: Histogram::new(&BUCKETS),
             retries: BTreeMap::new(),
             ejections: BTreeMap::new(),
+            avoidances: BTreeMap::new(),
             unused_since: None,
         }
     }
@@ -122,6 +126,9 @@ impl Peers {
             }
             for (reason, count) in &values.ejections {
                 out.counter(EJECTIONS, &[("peer", name), ("reason", reason)], *count);
+            }
+            for (reason, count) in &values.avoidances {
+                out.counter(AVOIDANCES, &[("peer", name), ("reason", reason)], *count);
             }
         }
     }
@@ -204,6 +211,11 @@ impl Peer {
     /// Outlier detection has ejected an instance.
     pub(crate) fn ejected(&self, reason: &'static str) {
         *self.values.lock().ejections.entry(reason).or_default() += 1;
+    }
+
+    /// The default balancer has begun to avoid an instance.
+    pub(crate) fn avoided(&self, reason: &'static str) {
+        *self.values.lock().avoidances.entry(reason).or_default() += 1;
     }
 }
 

@@ -29,19 +29,19 @@ pub(crate) struct TargetGauges(BTreeMap<String, PeerGauges>);
 #[derive(Default)]
 struct PeerGauges {
     /// By datacenter.
-    instances: BTreeMap<String, [usize; 3]>,
+    instances: BTreeMap<String, [usize; 4]>,
     /// By the pool's id.
     pools: BTreeMap<usize, [usize; 2]>,
 }
 
 impl TargetGauges {
-    /// Adds a target's healthy, ejected and unhealthy `instances`, and each pool's id with its idle and active
-    /// connections.
+    /// Adds a target's healthy, avoided, ejected and unhealthy `instances`, and each pool's id with its idle and
+    /// active connections.
     pub(crate) fn add(
         &mut self,
         name: &str,
         datacenter: &str,
-        instances: [usize; 3],
+        instances: [usize; 4],
         pools: impl Iterator<Item = (usize, [usize; 2])>,
     ) {
         let peer = self.0.entry(name.to_ascii_lowercase()).or_default();
@@ -51,7 +51,7 @@ impl TargetGauges {
 
     pub(super) fn render(&self, out: &mut Encoder) {
         for (peer, PeerGauges { instances, pools }) in self.0.iter().take(TARGETS_MAX) {
-            for (at, state) in ["healthy", "ejected", "unhealthy"].into_iter().enumerate() {
+            for (at, state) in ["healthy", "avoided", "ejected", "unhealthy"].into_iter().enumerate() {
                 let total: usize = instances.values().map(|counts| counts[at]).sum();
                 out.gauge(INSTANCES, &[("peer", peer), ("state", state)], total);
             }

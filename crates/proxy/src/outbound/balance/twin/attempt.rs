@@ -1,52 +1,48 @@
-//! Reports one request to the balancer, as `forward/observation.rs` does in real time.
+//! Reports one request to the balancer and to outlier detection, as `forward/observation.rs` does in real time.
 
 use lictor_runtime::Rng;
 use tokio::time::Instant;
 
-use crate::outbound::balance::{Endpoint, Symptom, Target, Waiting};
+use crate::outbound::balance::{Endpoint, Scoring, Target, Waiting};
 
 pub(super) struct Attempt<'a> {
     target: &'a Target,
     endpoint: &'a Endpoint,
-    sent: Instant,
+    scoring: Option<Scoring>,
     waiting: Option<Waiting<'a>>,
-    /// Whether the balancer needs no further result of it.
-    is_counted: bool,
 }
 
 impl<'a> Attempt<'a> {
-    pub(super) fn begin(target: &'a Target, endpoint: &'a Endpoint, sent: Instant) -> Self {
-        let waiting = target.is_adaptive().then(|| endpoint.wait());
+    pub(super) fn begin(target: &'a Target, endpoint: &'a Endpoint, now: Instant) -> Self {
+        let (scoring, waiting) = Scoring::begin(target, endpoint, None, || now).unzip();
 
-        Self { target, endpoint, sent, is_counted: waiting.is_none(), waiting }
+        Self { target, endpoint, scoring, waiting }
     }
 
     /// It has no response yet. After the last check it no longer counts as waiting.
     pub(super) fn check(&mut self, is_last: bool, now: Instant) {
-        if !self.is_counted && self.target.is_slow(self.endpoint, now - self.sent, now) {
-            self.is_counted = true;
-            self.endpoint.observe_latency(now - self.sent);
-            self.target.observe_result(self.endpoint, Some(Symptom::Slowness), self.sent, now);
+        if let Some(scoring) = &mut self.scoring {
+            scoring.check_for_hang(self.target, self.endpoint, scoring.sent(), now);
         }
         if is_last {
             self.waiting = None;
         }
     }
 
-    /// This balancer takes a redirect for a success.
-    pub(super) fn respond(mut self, _is_success: bool, now: Instant) {
-        self.check(true, now);
-        if !self.is_counted {
-            self.endpoint.observe_latency(now - self.sent);
-            self.target.observe_result(self.endpoint, None, self.sent, now);
+    pub(super) fn respond(self, is_success: bool, now: Instant) {
+        if let Some(scoring) = self.scoring {
+            scoring.responded(self.target, self.endpoint, !is_success, scoring.sent(), now);
+            scoring.succeeded(self.target, self.endpoint, now);
         }
         self.target.observe_success(self.endpoint);
     }
 
-    pub(super) fn fail(self, _is_timeout: bool, now: Instant, rng: &dyn Rng) {
-        if !self.is_counted {
-            self.target.observe_result(self.endpoint, Some(Symptom::Failure), self.sent, now);
-        }
+    pub(super) fn fail(self, is_timeout: bool, now: Instant, rng: &dyn Rng) {
+        match self.scoring {
+            Some(scoring) if is_timeout => scoring.timed_out(self.target, self.endpoint, now),
+            Some(scoring) => scoring.failed(self.target, self.endpoint, now),
+            None => false,
+        };
         self.target.observe_failure(self.endpoint, now, rng);
     }
 }

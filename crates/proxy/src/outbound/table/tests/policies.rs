@@ -138,3 +138,28 @@ async fn updates_under_load_lose_no_request() {
     }
     assert!(apps.iter().all(|app| app.take_requests() > 0));
 }
+
+#[tokio::test]
+async fn proxy_defaults_select_round_robin_for_a_backend_outside_the_mesh() {
+    let gateway = Gateway::start();
+    let apps = [gateway.app("sick").await, gateway.app("sound").await];
+    gateway
+        .set([plain_backend("web", &apps.each_ref().map(|app| app.address)), route("shop", json!([rule("/", "web")]))]);
+
+    // An app fails this path only if it has had no request yet, by its count.
+    let calls_of_the_sick = async |count: usize| {
+        let mut failed = 0;
+        for _ in 0..count {
+            apps[0].take_requests();
+            apps[1].requests.store(1, Ordering::SeqCst);
+            failed += usize::from(gateway.status("/500/1").await == "500");
+        }
+        failed
+    };
+    assert_eq!(calls_of_the_sick(20).await, 3);
+
+    let mut proxy = NodeService::new("api".parse().unwrap());
+    proxy.proxy.config = serde_json::from_value(json!({"default_to_round_robin": true})).unwrap();
+    gateway.table.context.select_balancer(&proxy);
+    assert_eq!(calls_of_the_sick(4).await, 2);
+}
