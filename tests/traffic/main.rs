@@ -1,5 +1,6 @@
 //! Traffic through two `lictor connect proxy` processes, compared with what works without them, and across clusters.
 
+mod balancer;
 mod conformance;
 mod differential;
 mod failover;

@@ -46,10 +46,14 @@ impl Server {
             Family::Nginx => {
                 let behind = free_address();
                 backend = Some(Process::serve("nginx's backend", &mut go(behind), behind).await);
-                nginx(address, behind, directory.path())
+                nginx("nginx.conf", address, behind, directory.path())
             }
             Family::Node => node(address),
-            Family::Gunicorn => gunicorn(address, directory.path()),
+            Family::Gunicorn => {
+                let mut command = gunicorn(address, directory.path(), "echo");
+                command.args(["--worker-class=gthread", "--threads=4"]);
+                command
+            }
             Family::Go => go(address),
         };
         let process = Process::serve(&format!("{family:?}"), command.current_dir(&directory), address).await;
@@ -77,16 +81,18 @@ fn node(address: SocketAddr) -> Command {
     command
 }
 
-fn gunicorn(address: SocketAddr, directory: &Path) -> Command {
+/// Serves the `application` of a Python `module` in `servers/`.
+pub(crate) fn gunicorn(address: SocketAddr, directory: &Path, module: &str) -> Command {
     let mut command = Command::new(cache().join("traffic/python/bin/gunicorn"));
-    command.args(["--worker-class=gthread", "--threads=4", "--no-control-socket", &format!("--bind={address}")]);
-    command.arg("--pythonpath").arg(source("servers")).arg("echo:application");
+    command.args(["--no-control-socket", &format!("--bind={address}")]);
+    command.arg("--pythonpath").arg(source("servers")).arg(format!("{module}:application"));
     command.env("PYTHONDONTWRITEBYTECODE", "1").env("HOME", directory);
     command
 }
 
-fn nginx(address: SocketAddr, backend: SocketAddr, directory: &Path) -> Command {
-    let template = std::fs::read_to_string(source("servers/nginx.conf")).expect("nginx.conf is readable");
+/// Runs the configuration `file` in `servers/`.
+pub(crate) fn nginx(file: &str, address: SocketAddr, backend: SocketAddr, directory: &Path) -> Command {
+    let template = std::fs::read_to_string(source("servers").join(file)).expect("the configuration is readable");
     let configuration = template.replace("@LISTEN@", &address.to_string()).replace("@BACKEND@", &backend.to_string());
     std::fs::write(directory.join("nginx.conf"), configuration).expect("the directory is writable");
     let mut command = debian::NGINX.command(&cache()).expect("nginx is available");
