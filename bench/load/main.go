@@ -1,6 +1,7 @@
 // Command load is the gRPC clients, the servers and the link of `lictor-bench resilience`.
 //
-//	load sick UPSTREAM fails|hangs|slow INSTANCE...  prints the last instance's share of the calls, in percent
+//	load sick UPSTREAM fails|hangs|slow INSTANCE...  prints the last instance's share of the calls in percent,
+//	                                                 their p99 in ms, and the percentage that fails
 //	load stream UPSTREAM download|upload INSTANCE    prints the rate of one stream, in MB/s
 //	load crowd UPSTREAM INSTANCE                     prints the median time of small calls beside downloads, in ms
 //	load link DEVICE BITS-PER-SECOND                 delays the packets of a TUN device; 0 is no limit

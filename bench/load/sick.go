@@ -1,6 +1,8 @@
 package main
 
 import (
+	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -18,7 +20,7 @@ const (
 	healthyCalls = 200
 )
 
-func sickShare(upstream, fault string, instances []string) float64 {
+func sickShare(upstream, fault string, instances []string) (share, p99, failed float64) {
 	var hasBegun atomic.Bool
 	calls := make([]atomic.Int64, len(instances))
 	sick := len(instances) - 1
@@ -34,11 +36,11 @@ func sickShare(upstream, fault string, instances []string) float64 {
 		})
 	}
 
+	var sample results
 	channel := connect(upstream)
 	go func() {
 		for range time.Tick(callInterval) {
-			// The instances count the calls, whatever their result.
-			go func() { _ = call(channel, callTimeout) }()
+			go sample.call(channel)
 		}
 	}()
 	for index := range calls {
@@ -52,13 +54,54 @@ func sickShare(upstream, fault string, instances []string) float64 {
 	for index := range calls {
 		calls[index].Store(0)
 	}
+	sample.isOpen.Store(true)
 	time.Sleep(measured)
+	sample.isOpen.Store(false)
 
 	var total int64
 	for index := range calls {
 		total += calls[index].Load()
 	}
-	return 100 * float64(calls[sick].Load()) / float64(total)
+	share = 100 * float64(calls[sick].Load()) / float64(total)
+
+	// The last calls of the sample may run until their deadline.
+	time.Sleep(callTimeout + serviceTime)
+	p99, failed = sample.summary()
+	return share, p99, failed
+}
+
+// results holds the calls that begin while it is open.
+type results struct {
+	isOpen    atomic.Bool
+	mutex     sync.Mutex
+	latencies []time.Duration
+	failures  int
+}
+
+func (sample *results) call(channel *grpc.ClientConn) {
+	isCounted := sample.isOpen.Load()
+	sent := time.Now()
+	err := call(channel, callTimeout)
+	if !isCounted {
+		return
+	}
+
+	sample.mutex.Lock()
+	defer sample.mutex.Unlock()
+	sample.latencies = append(sample.latencies, time.Since(sent))
+	if err != nil {
+		sample.failures++
+	}
+}
+
+// summary returns the p99 in ms, with each failed call at the time that it took, and the percentage that failed.
+func (sample *results) summary() (p99, failed float64) {
+	sample.mutex.Lock()
+	defer sample.mutex.Unlock()
+
+	count := len(sample.latencies)
+	slices.Sort(sample.latencies)
+	return sample.latencies[count*99/100].Seconds() * 1000, 100 * float64(sample.failures) / float64(count)
 }
 
 func misbehave(fault string, stream grpc.ServerStream) error {

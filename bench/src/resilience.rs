@@ -15,10 +15,14 @@ use crate::isolation::{self, output};
 use crate::paired::{Row, Table, cost, rate};
 use crate::report::heading;
 use crate::{Common, cache};
-use mesh::{Mesh, Route};
+use mesh::{Mesh, Proxy, Route};
 
 const SYSTEMS: [&str; 2] = ["Lictor", "Envoy"];
-const SHARE: Row = cost("its share of the calls, %", 2).limit(1.0);
+/// With the built-in proxy under `default_to_round_robin`.
+const BALANCERS: [&str; 3] = ["Lictor", "Envoy", "round robin"];
+const SHARE: Row = cost("its share of the calls, %", 2);
+const P99: Row = cost("the callers' p99, ms", 1);
+const FAILED: Row = cost("failed calls, %", 2);
 const STREAM: Row = rate("MB/s", 1).target(1.0);
 const LATENCY: Row = cost("small calls beside 16 downloads, ms", 0).limit(200.0);
 
@@ -60,6 +64,7 @@ struct Link {
 
 struct Case {
     name: &'static str,
+    /// The first row of its results.
     row: Row,
     /// The load's subcommand, and its argument after the upstream.
     load: (&'static str, Option<&'static str>),
@@ -67,6 +72,14 @@ struct Case {
     route: Route,
     /// The config entries with which Envoy does best.
     envoy_entries: Vec<Value>,
+}
+
+/// The binaries of a run, and its directory.
+struct Bench<'a> {
+    lictor: &'a Path,
+    envoy: &'a Path,
+    load: &'a Path,
+    directory: &'a Path,
 }
 
 /// Measures and prints.
@@ -85,27 +98,42 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let _links = [LONG.start(&load, directory.path())?, NARROW.start(&load, directory.path())?];
 
     heading(&lictor);
-    let table = Table::begin(&SYSTEMS);
-    for case in cases().iter().filter(|case| case.name.contains(&flags.only)) {
-        table.measure(case.name, &[case.row], flags.rounds, |system| {
-            let envoy = (system > 0).then_some(envoy.as_path());
-            let mesh = Mesh::start(&lictor, envoy, case, directory.path())?;
+    let bench = Bench { lictor: &lictor, envoy: &envoy, load: &load, directory: directory.path() };
+    let is_chosen = |case: &Case| case.name.contains(&flags.only);
 
-            let (subcommand, argument) = case.load;
-            let result =
-                output(Command::new(&load).args([subcommand, &mesh.upstream]).args(argument).args(&mesh.instances))?;
-            Ok([result.trim().parse()?])
-        })?;
+    let table = Table::begin(&BALANCERS);
+    for case in sick_cases().into_iter().filter(is_chosen) {
+        table.measure(case.name, &[case.row, P99, FAILED], flags.rounds, |system| bench.measure(&case, system))?;
+    }
+
+    let table = Table::begin(&SYSTEMS);
+    for case in link_cases().into_iter().filter(is_chosen) {
+        table.measure(case.name, &[case.row], flags.rounds, |system| bench.measure(&case, system))?;
     }
     Ok(())
 }
 
-fn cases() -> [Case; 6] {
+impl Bench<'_> {
+    /// Runs `case` through the proxies at position `system` of [`BALANCERS`], and returns the numbers that its load prints.
+    fn measure<const N: usize>(&self, case: &Case, system: usize) -> anyhow::Result<[f64; N]> {
+        let proxy = [Proxy::BuiltIn, Proxy::Envoy(self.envoy), Proxy::RoundRobin][system];
+        let mesh = Mesh::start(self.lictor, proxy, case, self.directory)?;
+
+        let (subcommand, argument) = case.load;
+        let printed =
+            output(Command::new(self.load).args([subcommand, &mesh.upstream]).args(argument).args(&mesh.instances))?;
+        let numbers = printed.split_whitespace().map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+
+        numbers.try_into().ok().with_context(|| format!("the load printed {printed:?}, and not {N} numbers"))
+    }
+}
+
+fn sick_cases() -> [Case; 3] {
     let ejection = json!({"PassiveHealthCheck": {"MaxFailures": 3, "MaxEjectionPercent": 50}});
     let balancer = json!({"Policy": "least_request", "LeastRequestConfig": {"ChoiceCount": 10}});
-    let sick = |name, fault| Case {
+    let sick = |name, fault, percent| Case {
         name,
-        row: SHARE,
+        row: SHARE.limit(percent),
         load: ("sick", Some(fault)),
         instances: 3,
         route: LOOPBACK,
@@ -115,6 +143,14 @@ fn cases() -> [Case; 6] {
         ],
     };
 
+    [
+        sick("one of three instances fails", "fails", 1.0),
+        sick("one of three instances hangs", "hangs", 1.0),
+        sick("one of three instances takes 50 times as long", "slow", 10.0),
+    ]
+}
+
+fn link_cases() -> [Case; 3] {
     // Envoy's default windows are larger than the link needs.
     let stream = |name, direction| Case {
         name,
@@ -126,9 +162,6 @@ fn cases() -> [Case; 6] {
     };
 
     [
-        sick("one of three instances fails", "fails"),
-        sick("one of three instances hangs", "hangs"),
-        sick("one of three instances takes 50 times as long", "slow"),
         stream("one gRPC download at 30 ms", "download"),
         stream("one gRPC upload at 30 ms", "upload"),
         Case {

@@ -25,34 +25,43 @@ pub(super) struct Route {
     pub(super) dialled: &'static str,
 }
 
+#[derive(Clone, Copy)]
+pub(super) enum Proxy<'a> {
+    BuiltIn,
+    /// The built-in proxy, without its default balancer.
+    RoundRobin,
+    Envoy(&'a Path),
+}
+
 pub(super) struct Mesh<'a> {
     /// The caller's listener for `api`.
     pub(super) upstream: String,
     /// Where the proxies expect the applications.
     pub(super) instances: Vec<String>,
     lictor: &'a Path,
-    envoy: Option<&'a Path>,
+    proxy: Proxy<'a>,
     directory: &'a Path,
     proxies: Vec<Process>,
     agent: Process,
 }
 
 impl<'a> Mesh<'a> {
-    /// Runs `envoy` if there is one, and else the built-in proxy.
-    pub(super) fn start(
-        lictor: &'a Path,
-        envoy: Option<&'a Path>,
-        case: &Case,
-        directory: &'a Path,
-    ) -> anyhow::Result<Self> {
+    pub(super) fn start(lictor: &'a Path, proxy: Proxy<'a>, case: &Case, directory: &'a Path) -> anyhow::Result<Self> {
         let agent = start_agent(lictor, directory)?;
         let upstream = format!("127.0.0.1:{}", FIRST_PORT + LOCAL_OFFSET);
-        let mut mesh = Self { upstream, instances: Vec::new(), lictor, envoy, directory, proxies: Vec::new(), agent };
+        let mut mesh = Self { upstream, instances: Vec::new(), lictor, proxy, directory, proxies: Vec::new(), agent };
 
         mesh.put("/v1/config", &json!({"Kind": "service-defaults", "Name": "api", "Protocol": "grpc"}))?;
-        if envoy.is_some() {
-            for entry in &case.envoy_entries {
-                mesh.put("/v1/config", entry)?;
+        match proxy {
+            Proxy::BuiltIn => {}
+            Proxy::RoundRobin => {
+                let config = json!({"default_to_round_robin": true});
+                mesh.put("/v1/config", &json!({"Kind": "proxy-defaults", "Name": "global", "Config": config}))?;
+            }
+            Proxy::Envoy(_) => {
+                for entry in &case.envoy_entries {
+                    mesh.put("/v1/config", entry)?;
+                }
             }
         }
 
@@ -75,10 +84,10 @@ impl<'a> Mesh<'a> {
         self.put("/v1/agent/service/register", &registration)?;
 
         let mut command = Command::new(self.lictor);
-        command.args(["connect", if self.envoy.is_some() { "envoy" } else { "proxy" }]);
+        command.args(["connect", if matches!(self.proxy, Proxy::Envoy(_)) { "envoy" } else { "proxy" }]);
         command.args(["-http-addr", &self.agent.http(), "-proxy-id", &id]);
         command.env("LICTOR_MEMORY_LIMIT", MEMORY_LIMIT.to_string());
-        if let Some(envoy) = self.envoy {
+        if let Proxy::Envoy(envoy) = self.proxy {
             command.arg(format!("-admin-bind=127.0.0.1:{}", port + ADMIN_OFFSET));
             command.arg("-envoy-binary").arg(envoy).args(["--", "--concurrency", "2"]);
         }
