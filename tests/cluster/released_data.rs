@@ -1,16 +1,17 @@
 //! A server starts on the directories that the binary of each release left behind after `kill -9`.
 //!
 //! `golden/VERSION.tar.gz` holds the data directory, the keys that the release generated for it, and its responses.
-//! With `LICTOR_BLESS=1` and the release's binary, a missing archive is written.
+//! With `LICTOR_BLESS=1` and the release's binary, a missing archive is written. From 0.6.0 on, that takes 16 minutes.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use lictor_tests::company::Company;
 use lictor_tests::peering::Api;
 use lictor_tests::process::{START_LIMIT, next_address};
-use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0};
+use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0};
 use lictor_tests::{Agent, eventually, http, tools};
 use serde_json::{Value, json};
 
@@ -62,6 +63,27 @@ const DATA_OF_0_5_0: [(&str, &str, &str); 2] = [
         "acl/policy/name/readers",
     ),
 ];
+/// What 0.6.0 adds to the log, like [`DATA`]: a source with ports, and a peer's intention with its request ID.
+const DATA_OF_0_6_0: [(&str, &str, &str); 2] = [
+    (
+        "config",
+        r#"{"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Action": "allow", "Ports": ["grpc", 9102]}]}"#,
+        "config/service-intentions/api",
+    ),
+    (
+        "config",
+        r#"{"Kind": "service-intentions", "Name": "mail", "Sources": [{"Name": "web", "Peer": "west", "Action": "deny"}]}"#,
+        "config/service-intentions/mail",
+    ),
+];
+/// Its value is too large for a log entry of 0.5.0.
+const LARGE_KEY: &str = "kv/large";
+/// A key of the second prefix is deleted and reaped, which must not change the index of the first.
+const PREFIXES: [&str; 2] = ["quiet", "reaped"];
+/// A little more than the age at which a tombstone is reaped.
+const TOMBSTONE_AGE: Duration = Duration::from_secs(15 * 60 + 5);
+/// The lowest `raft_snapshot_threshold`.
+const SNAPSHOT_THRESHOLD: usize = 16;
 
 #[tokio::test]
 async fn data_of_0_1_0_opens() {
@@ -88,6 +110,11 @@ async fn data_of_0_5_0_opens() {
     check(V0_5_0).await;
 }
 
+#[tokio::test]
+async fn data_of_0_6_0_opens() {
+    check(V0_6_0).await;
+}
+
 async fn check(release: Release) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("cluster/golden/{}.tar.gz", release.version));
     if std::env::var_os("LICTOR_BLESS").is_some() && !archive.exists() {
@@ -103,7 +130,7 @@ async fn check(release: Release) {
         ["Identity", "TokenDescription"].map(|field| format!(r#""{field}":"Initial Management Token""#));
     let released = released.replace(&wrong, &corrected).parse().expect("JSON");
 
-    let mut server = server(release, directory.path(), "s1");
+    let mut server = server(release, directory.path(), "s1", &[]);
     server.start();
     assert_contains(&read_all(release, &server).await, &released);
 
@@ -120,13 +147,21 @@ async fn check(release: Release) {
 
 async fn write(release: Release, archive: &Path) {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let mut server = server(release, directory.path(), "s1");
-    server.use_binary(&release.binary());
-    server.start();
+    let frequent_snapshots = format!("-hcl=raft_snapshot_threshold = {SNAPSHOT_THRESHOLD}");
+    let flags = if has_features_of_0_6_0(release) { vec![frequent_snapshots] } else { Vec::new() };
+    let mut server = start_release(release, directory.path(), "s1", &flags);
     send(&server, "GET", "agent/connect/ca/leaf/web", "").await;
 
     if has_features_of_0_4_0(release) {
         use_features_of_0_4_0(release, &server, directory.path()).await;
+    }
+    if has_features_of_0_6_0(release) {
+        snapshot_a_reaped_prefix(&server).await;
+
+        // Without further snapshots, the remaining writes are only in the log.
+        server.kill();
+        server = start_release(release, directory.path(), "s1", &[]);
+        send(&server, "PUT", LARGE_KEY, &"v".repeat(1_500_000)).await;
     }
     for (path, body, _) in data(release) {
         send(&server, "PUT", path, body).await;
@@ -141,9 +176,7 @@ async fn write(release: Release, archive: &Path) {
 /// Stores a peering with an import, an outside issuer and an OIDC method. The history records them by itself.
 async fn use_features_of_0_4_0(release: Release, server: &Agent, directory: &Path) {
     let peer_directory = tempfile::tempdir().expect("a temporary directory");
-    let mut peer = self::server(release, peer_directory.path(), "peer");
-    peer.use_binary(&release.binary());
-    peer.start();
+    let peer = start_release(release, peer_directory.path(), "peer", &[]);
     let imported = json!({"Node": "far", "Address": "192.0.2.2", "Service": {"Service": "imported", "Port": 80}});
     send(&peer, "PUT", "catalog/register", &imported.to_string()).await;
 
@@ -170,8 +203,43 @@ async fn use_features_of_0_4_0(release: Release, server: &Agent, directory: &Pat
     east.ok("PUT /v1/acl/auth-method", json!({"Name": "sso", "Type": "oidc", "Config": config})).await;
 }
 
+/// Leaves a snapshot with the index of a reaped prefix, and with the outcomes of the extended writes so far.
+async fn snapshot_a_reaped_prefix(server: &Agent) {
+    for key in ["quiet/a", "reaped/a", "reaped/b"] {
+        send(server, "PUT", &format!("kv/{key}"), "").await;
+    }
+    send(server, "DELETE", "kv/reaped/b", "").await;
+    // No response shows whether a tombstone still exists.
+    tokio::time::sleep(TOMBSTONE_AGE).await;
+
+    // The first write reaps it, and the others cause a snapshot.
+    send(server, "PUT", "kv/clock/now", "").await;
+    let reaped_at = prefix_index(server, "clock").await;
+    for count in 0..SNAPSHOT_THRESHOLD {
+        send(server, "PUT", "kv/clock/now", &count.to_string()).await;
+    }
+
+    eventually("a snapshot without the tombstone", START_LIMIT, async || {
+        let raft = send(server, "GET", "agent/self", "").await["Stats"]["raft"].take();
+        let covered = raft["last_snapshot_index"].as_str().and_then(|index| index.parse::<u64>().ok());
+        if covered >= Some(reaped_at) { Ok(()) } else { Err(raft.to_string()) }
+    })
+    .await;
+}
+
 fn data(release: Release) -> Vec<(&'static str, &'static str, &'static str)> {
-    if has_features_of_0_5_0(release) { [&DATA[..], &DATA_OF_0_5_0].concat() } else { DATA.into() }
+    let mut data = Vec::from(DATA);
+    if has_features_of_0_5_0(release) {
+        data.extend(DATA_OF_0_5_0);
+    }
+    if has_features_of_0_6_0(release) {
+        data.extend(DATA_OF_0_6_0);
+    }
+    data
+}
+
+fn has_features_of_0_6_0(release: Release) -> bool {
+    has_features_of_0_5_0(release) && release != V0_5_0
 }
 
 fn has_features_of_0_5_0(release: Release) -> bool {
@@ -182,14 +250,26 @@ fn has_features_of_0_4_0(release: Release) -> bool {
     ![V0_1_0, V0_2_0, V0_3_0].contains(&release)
 }
 
-fn server(release: Release, directory: &Path, name: &str) -> Agent {
+fn start_release(release: Release, directory: &Path, name: &str, flags: &[String]) -> Agent {
+    let mut server = server(release, directory, name, flags);
+    server.use_binary(&release.binary());
+    server.start();
+    server
+}
+
+fn server(release: Release, directory: &Path, name: &str, flags: &[String]) -> Agent {
     let mut arguments = vec!["-bootstrap-expect=1".to_owned()];
+    arguments.extend_from_slice(flags);
     // An auth method needs ACLs.
     if has_features_of_0_4_0(release) {
         arguments.push(format!(
             r#"-hcl=acl {{ enabled = true default_policy = "allow" tokens {{ initial_management = "{TOKEN}" }} }}"#
         ));
     }
+    if has_features_of_0_6_0(release) {
+        arguments.push("-hcl=limits { kv_max_value_size = 2097152 }".to_owned());
+    }
+
     crate::server(directory, name, &next_address(), &arguments)
 }
 
@@ -213,7 +293,22 @@ async fn read_all(release: Release, server: &Agent) -> Value {
     if has_features_of_0_5_0(release) {
         responses.push(send(server, "GET", "changes?kind=acl-policy", "").await["Changes"].take());
     }
+    if has_features_of_0_6_0(release) {
+        responses.push(send(server, "GET", LARGE_KEY, "").await);
+        for prefix in PREFIXES {
+            responses.push(prefix_index(server, prefix).await.into());
+        }
+    }
     responses.into()
+}
+
+/// The index on which a watch of the keys under `prefix` blocks.
+async fn prefix_index(server: &Agent, prefix: &str) -> u64 {
+    let request = format!("GET /v1/kv/{prefix}/?keys");
+    let response = http::send(&format!("{}:8500", server.address), TOKEN, &request, "").await.expect("a response");
+    assert_eq!(response.status, 200, "{request}: {}", response.body);
+
+    response.header("X-Consul-Index").and_then(|index| index.parse().ok()).expect("an index")
 }
 
 async fn send(server: &Agent, method: &str, path: &str, body: &str) -> Value {
