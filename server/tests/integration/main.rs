@@ -249,7 +249,9 @@ async fn write_through(cut: Cut) {
         let dials = cluster.network.dialled(&line.0, &line.1);
 
         let held = cluster.network.hold(&line.0, &line.1);
-        assert_eq!(held.count(), 1, "the write goes over a connection that is held");
+        // A follower forwards over one connection, and checks on another that the leader is of its cluster.
+        let connections = if cut == Cut::FollowerAndLeader { 2 } else { 1 };
+        assert_eq!(held.count(), connections, "the write goes over a connection that is held");
         let (writer, request) = (Arc::clone(&client), write);
         let mut answer = Box::pin(async move { writer.write(&Credential::anonymous(), request.command()).await });
         let applied = async {

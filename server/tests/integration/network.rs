@@ -180,6 +180,12 @@ struct End {
     stream: Option<DuplexStream>,
 }
 
+impl Drop for End {
+    fn drop(&mut self) {
+        self.line.cut();
+    }
+}
+
 impl End {
     /// The stream and whether it is held, unless it was cut.
     fn look(&mut self, context: &mut Context<'_>) -> io::Result<(Pin<&mut DuplexStream>, State)> {
