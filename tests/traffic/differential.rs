@@ -81,13 +81,14 @@ async fn compare_requests(family: Family) -> Vec<String> {
 
 /// The seeds of this run: the pinned ones, the requested number, and a quarter more of mostly valid messages.
 fn seeds() -> Vec<u64> {
-    let count = setting("LICTOR_MESSAGES");
-    if let Some(first) = setting("LICTOR_MESSAGE") {
-        return (first..first + count.unwrap_or(1)).collect();
-    }
+    let replayed = setting("LICTOR_MESSAGE");
+    let first = replayed.unwrap_or(0);
+    let count = setting("LICTOR_MESSAGES").unwrap_or(if replayed.is_some() { 1 } else { sized(400, 5_000) });
 
-    let count = count.unwrap_or(sized(400, 5_000));
-    PINNED.into_iter().chain(0..count).chain(FIRST_PLAIN_SEED..FIRST_PLAIN_SEED + count / 4).collect()
+    let mut seeds = if replayed.is_some() { Vec::new() } else { PINNED.to_vec() };
+    seeds.extend(first..first + count);
+    seeds.extend((first..first + count / 4).map(|seed| FIRST_PLAIN_SEED + seed));
+    seeds
 }
 
 #[track_caller]
