@@ -41,8 +41,8 @@ use outlier::Outlier;
 pub(crate) use outlier::OutlierPolicy;
 use policy::Policy;
 pub(crate) use scoring::{Scoring, Waiting};
-pub(crate) use vitals::Symptom;
 use vitals::Vitals;
+pub(crate) use vitals::{Symptom, Wait};
 
 /// How long a failed endpoint is suspended: roughly the time for its health check to fail and reach the catalog.
 pub(crate) const SUSPENSION: Duration = Duration::from_secs(5);

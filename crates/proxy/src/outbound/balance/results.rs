@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lictor_runtime::Rng;
 use tokio::time::Instant;
 
-use super::vitals::{Symptom, Vitals};
+use super::vitals::Symptom;
 use super::{Endpoint, Target};
 
 impl Target {
@@ -62,7 +62,7 @@ impl Target {
             } else if endpoint.is_ejected(now) {
                 "ejected"
             } else {
-                self.symptom_of(endpoint)?.reason()
+                self.symptom_of(endpoint, now)?.reason()
             };
             Some((&**endpoint, reason))
         })
@@ -74,11 +74,11 @@ impl Target {
     }
 
     /// Why the default balancer avoids `endpoint`, at any port.
-    fn symptom_of(&self, endpoint: &Endpoint) -> Option<Symptom> {
+    fn symptom_of(&self, endpoint: &Endpoint, now: Instant) -> Option<Symptom> {
         let health = endpoint.health.lock();
         let mut all = std::iter::once(&health.vitals).chain(health.port_vitals.iter().map(|(_, vitals)| vitals));
 
-        all.find_map(Vitals::symptom).filter(|_| self.is_adaptive())
+        all.find_map(|vitals| vitals.current_symptom(now)).filter(|_| self.is_adaptive())
     }
 
     pub(super) fn others(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Endpoint>> {

@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 
-use super::vitals::{HANG_MARGIN, Symptom, Verdict, Vitals};
+use super::vitals::{HANG_MARGIN, Symptom, Verdict, Vitals, Wait};
 use super::{Endpoint, Target};
 
 /// An attempt at an endpoint of a target that has the default balancer.
@@ -47,6 +47,7 @@ impl Scoring {
         target: &Target,
         endpoint: &Endpoint,
         since: Instant,
+        wait: Wait,
         now: Instant,
     ) -> bool {
         if self.has_hung || now.duration_since(since) <= HANG_MARGIN {
@@ -55,8 +56,8 @@ impl Scoring {
 
         self.readmit_if_backlogged(target, endpoint, now);
 
-        let all = target.endpoints().map(|endpoint| endpoint.vitals(self.port));
-        self.has_hung = endpoint.vitals(self.port).is_hanging(since, all, now);
+        let others = Vec::from_iter(target.others(endpoint).map(|other| other.vitals(self.port)));
+        self.has_hung = endpoint.vitals(self.port).is_hanging(since, wait, &others, now);
         self.has_hung && self.add_bad(target, endpoint, Symptom::Hang, now)
     }
 
@@ -73,11 +74,6 @@ impl Scoring {
         if endpoint.health.lock().vitals_mut(self.port).add_response(latency, is_rejection, now) {
             self.log_recovery(target, endpoint);
         }
-    }
-
-    /// See [`Vitals::recovers_by_head`].
-    pub(crate) fn recovers_by_head(&self, endpoint: &Endpoint) -> bool {
-        endpoint.vitals(self.port).recovers_by_head()
     }
 
     pub(crate) fn succeeded(&self, target: &Target, endpoint: &Endpoint, now: Instant) {
@@ -109,10 +105,11 @@ impl Scoring {
     fn add_bad(&self, target: &Target, endpoint: &Endpoint, symptom: Symptom, now: Instant) -> bool {
         let port = self.port;
         let others = Vec::from_iter(self.serving_beside(target, endpoint, now));
-        let verdict = endpoint.health.lock().vitals_mut(port).add_bad(&others, now);
+        let verdict = endpoint.health.lock().vitals_mut(port).add_bad(self.sent, &others, now);
 
         let waited = now.duration_since(self.sent);
-        let is_needed = symptom == Symptom::Hang && others.iter().all(|other| other.is_backlogged(waited));
+        let own = endpoint.vitals(port);
+        let is_needed = symptom == Symptom::Hang && others.iter().all(|other| other.is_backlogged(&own, waited));
         let may_avoid = !is_needed && target.outliers.may_avoid(symptom, target.size() - others.len(), target.size());
 
         match verdict {
@@ -136,9 +133,10 @@ impl Scoring {
     /// endpoint's pause would make the calls of all time out.
     fn readmit_if_backlogged(&self, target: &Target, endpoint: &Endpoint, now: Instant) {
         for other in target.others(endpoint) {
-            let Some(hang) = other.vitals(self.port).hang() else { continue };
+            let hanging = other.vitals(self.port);
+            let Some(hang) = hanging.hang() else { continue };
 
-            if self.serving_beside(target, other, now).all(|serving| serving.is_backlogged(hang)) {
+            if self.serving_beside(target, other, now).all(|serving| serving.is_backlogged(&hanging, hang)) {
                 other.health.lock().vitals_mut(self.port).end_avoidance();
             }
         }

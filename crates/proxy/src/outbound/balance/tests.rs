@@ -1,5 +1,7 @@
 //! Picks under each policy, priority and state of the endpoints.
 
+mod avoidance;
+
 use lictor_runtime::SeededRng;
 
 use super::*;
@@ -163,70 +165,4 @@ fn endpoints_survive_updates_and_unknown_instances() {
     assert_eq!(next(&plan::Target { endpoints: None, ..changed.clone() }).size(), 2);
     let other = next(&plan::Target { service: "api".into(), ..changed });
     assert!(!Arc::ptr_eq(&other.members[0].endpoint, &endpoint(&before, 1)), "a pool belongs to one identity");
-}
-
-/// A caller of the default balancer. Of its three instances, only `a` is in its zone.
-struct Zonal {
-    target: Target,
-    now: Instant,
-}
-
-impl Zonal {
-    fn new() -> Self {
-        let plan = planned(&[("a", 1, 0), ("b", 1, 1), ("c", 1, 1)]);
-        let target = Target::of(&plan, None, None, OutlierPolicy::of(OutlierDetection::default()), |_| None);
-
-        Self { target, now: Instant::now() }
-    }
-
-    /// Makes `count` calls to `port`, 50 ms apart, which fail at the hosts in `failing`. Returns the host of each.
-    fn call(&mut self, count: usize, port: Option<u16>, failing: &str) -> String {
-        let rng = SeededRng::new(3);
-        let mut hosts = String::new();
-
-        for _ in 0..count {
-            self.now += Duration::from_millis(50);
-            let endpoint = self.target.pick(Pick { port, ..Pick::default() }, false, self.now, &rng).unwrap();
-            let host = &endpoint.address()[..1];
-            hosts.push_str(host);
-
-            let (scoring, _waiting) = Scoring::begin(&self.target, endpoint, port, || self.now).unwrap();
-            if failing.contains(host) {
-                scoring.failed(&self.target, endpoint, self.now);
-            } else {
-                scoring.succeeded(&self.target, endpoint, self.now);
-            }
-        }
-        hosts
-    }
-
-    fn avoided(&self) -> Vec<(&str, &str)> {
-        self.target.avoided(self.now).map(|(endpoint, reason)| (endpoint.address(), reason)).collect()
-    }
-}
-
-#[test]
-fn bursts_at_a_path_that_is_broken_everywhere_move_hardly_a_call_out_of_the_zone() {
-    for burst in 1..=40 {
-        let mut caller = Zonal::new();
-
-        for _ in 0..10 {
-            caller.call(burst, None, "abc");
-            assert_eq!(caller.avoided(), [], "a burst of {burst}");
-
-            let remote = caller.call(300, None, "").replace('a', "").len();
-            assert!(remote <= if burst < 5 { 0 } else { 1 }, "a burst of {burst}: {remote}");
-        }
-    }
-}
-
-#[test]
-fn local_instance_is_avoided_once_the_others_have_done_better_and_only_at_that_port() {
-    for (failing_port, sound_port) in [(None, Some(9090)), (Some(9090), None), (Some(9090), Some(9091))] {
-        let mut caller = Zonal::new();
-
-        assert_eq!(caller.call(50, failing_port, "a").matches('a').count(), 6);
-        assert_eq!(caller.avoided(), [("a:1", "failing")]);
-        assert_eq!(caller.call(5, sound_port, ""), "aaaaa");
-    }
 }

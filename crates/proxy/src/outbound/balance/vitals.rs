@@ -12,13 +12,17 @@ use tokio::time::Instant;
 
 /// A call hangs after this many times the mean latency of the slowest endpoint, plus [`HANG_MARGIN`].
 const HANG_FACTOR: f32 = 5.0;
+/// The same for a call that its client has cancelled, because a longer wait would never be seen.
+const CANCELLED_HANG_FACTOR: f32 = 2.0;
 /// Covers scheduling, and the distance between zones.
 pub(super) const HANG_MARGIN: Duration = Duration::from_millis(20);
+/// An endpoint whose mean latency has grown by this factor has a queue.
+const BACKLOG_FACTOR: f32 = 3.0;
 /// The weight of a new sample in the mean latency, and in the shares of bad results and of rejections.
 const LATENCY_GAIN: f32 = 1.0 / 8.0;
 const SHARE_GAIN: f32 = 1.0 / 32.0;
-/// Equal endpoints differ by about this much in their shares of rejections.
-const REJECTED_MARGIN: f32 = 0.1;
+/// Equal endpoints differ by about this much in their shares of rejections, or of bad results.
+const SHARE_NOISE: f32 = 0.1;
 
 /// The test decides between the others' share of bad results, which is at least the first of these, and the second.
 const SOUND_SHARE: f32 = 0.01;
@@ -47,6 +51,8 @@ const TRIAL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TRIAL_INTERVAL_AFTER_FAILURES: Duration = Duration::from_secs(5);
 const TRIAL_INTERVAL_MAX: Duration = Duration::from_secs(300);
 const TRIAL_CALLS: u32 = 300;
+/// A trial that stays open for this time after its response head has passed.
+const LASTING_TRIAL: Duration = Duration::from_secs(2);
 /// The good results in a row that end an avoidance for failures. One is enough while the others' share of bad results
 /// is above [`COMMON_SHARE`].
 const PROBATION: u8 = 5;
@@ -71,6 +77,13 @@ impl Symptom {
     }
 }
 
+/// The state of a call without a response head.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wait {
+    Open,
+    Cancelled,
+}
+
 /// The recent results at one port of an endpoint.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Vitals {
@@ -91,8 +104,8 @@ pub(super) struct Vitals {
     last_response: Option<Instant>,
     last_good: Option<Instant>,
     last_result: Option<Instant>,
-    /// Whether each bad result sends its next call to another endpoint, to show whether that does better.
-    is_compared: bool,
+    /// While this is set, each bad result sends its next call to another endpoint, to show whether that does better.
+    compared_since: Option<Instant>,
     passes_next_call: bool,
     avoidance: Option<Avoidance>,
 }
@@ -108,6 +121,8 @@ struct Avoidance {
     passed_over: u32,
     /// Its good results in a row. After the first, it gets its calls on probation.
     good_trials: u8,
+    /// When a trial got a response head that no bad result has followed.
+    open_trial: Option<Instant>,
 }
 
 /// What follows from a bad result.
@@ -126,6 +141,11 @@ impl Avoidance {
         sent < self.since || sent >= self.last_trial || self.good_trials > 0
     }
 
+    /// Whether a trial has stayed open for longer than the bad calls took. It may be a stream that lasts for hours.
+    fn has_lasting_trial(&self, now: Instant) -> bool {
+        self.open_trial.is_some_and(|head| now > head + LASTING_TRIAL.max(2 * self.waited))
+    }
+
     fn trial_interval(&self) -> Duration {
         if self.passed_over > TRIAL_CALLS {
             return TRIAL_INTERVAL_MIN;
@@ -141,15 +161,21 @@ impl Avoidance {
 }
 
 impl Vitals {
-    /// Whether a call that has waited `since` then hangs, beside `all` endpoints.
-    pub(super) fn is_hanging(&self, since: Instant, all: impl Iterator<Item = Self>, now: Instant) -> bool {
+    /// Whether a call that has waited `since` then hangs. `others` are all other endpoints.
+    pub(super) fn is_hanging(&self, since: Instant, wait: Wait, others: &[Self], now: Instant) -> bool {
         if self.last_response.is_some_and(|response| response > since) {
             return false;
         }
 
+        // Watches and long polls wait at every endpoint.
+        if wait == Wait::Open && others.iter().all(|other| 2 * other.waiting >= self.waiting.max(1)) {
+            return false;
+        }
+
         // The slowest, so that a fast broken endpoint cannot make a sound one look bad.
-        let usual = all.filter_map(|vitals| vitals.latency).fold(0.0, f32::max);
-        now.duration_since(since).saturating_sub(HANG_MARGIN).as_secs_f32() > HANG_FACTOR * usual
+        let usual = others.iter().chain([self]).filter_map(|vitals| vitals.latency).fold(0.0, f32::max);
+        let factor = if wait == Wait::Open { HANG_FACTOR } else { CANCELLED_HANG_FACTOR };
+        now.duration_since(since).saturating_sub(HANG_MARGIN).as_secs_f32() > factor * usual
     }
 
     /// Counts a response head that is no failure. Returns whether it ends an avoidance.
@@ -160,6 +186,10 @@ impl Vitals {
         self.latency = Some(mean + (sample - mean) * LATENCY_GAIN);
         self.rejected_share += (f32::from(is_rejection) - self.rejected_share) * SHARE_GAIN;
         self.last_response = Some(now);
+
+        if let Some(avoidance) = &mut self.avoidance {
+            avoidance.open_trial.get_or_insert(now);
+        }
 
         let has_recovered = self.symptom() == Some(Symptom::Hang) && !self.fails_late;
         if has_recovered {
@@ -176,16 +206,11 @@ impl Vitals {
         self.fails_late = true;
     }
 
-    /// Whether a sound response head is the result of a trial, which may be a stream that stays open for hours.
-    pub(super) fn recovers_by_head(&self) -> bool {
-        self.avoidance.is_some() && !self.fails_late
-    }
-
     /// Counts a good result of a call that was `sent` then. Returns whether it ends an avoidance.
     pub(super) fn add_good(&mut self, sent: Instant, now: Instant) -> bool {
         self.add_result(false, now);
         self.suspicion = (self.suspicion - RELIEF).max(0.0);
-        self.is_compared &= self.suspicion > 0.0;
+        self.compared_since = self.compared_since.filter(|_| self.suspicion > 0.0);
         self.last_good = Some(now);
 
         let Some(avoidance) = self.avoidance.as_mut().filter(|avoidance| avoidance.counts(sent)) else { return false };
@@ -198,53 +223,55 @@ impl Vitals {
         has_recovered
     }
 
-    /// Counts a bad result. `others` are the other endpoints that may get calls.
-    pub(super) fn add_bad(&mut self, others: &[Self], now: Instant) -> Verdict {
+    /// Counts a bad result of a call that was `sent` then. `others` are the other endpoints that may get calls.
+    pub(super) fn add_bad(&mut self, sent: Instant, others: &[Self], now: Instant) -> Verdict {
         // The last endpoint can only be compared with its own past.
         let baseline = if others.is_empty() { std::slice::from_ref(self) } else { others };
         let usual_share = (SHARE_MARGIN * pooled_bad_share(baseline, now)).clamp(SOUND_SHARE, SICK_SHARE);
-
         self.add_result(true, now);
-        self.suspicion = (self.suspicion + (SICK_SHARE / usual_share).ln()).min(SUSPICION_MAX);
 
-        if let Some(avoidance) = &mut self.avoidance {
-            if avoidance.good_trials > 0 && usual_share > COMMON_SHARE {
-                // A sound endpoint would often fail its probation too.
-                self.recover();
-            } else {
-                // Its backoff goes on, so that an endpoint that fails only some calls stays out too.
-                avoidance.good_trials = 0;
-            }
+        if self.avoidance.is_some() {
+            self.fail_trial(usual_share);
             return Verdict::Inconclusive;
         }
+
+        self.passes_next_call = self.compared_since.is_some();
+        // No other endpoint could have got this call.
+        if self.compared_since.is_some_and(|since| sent < since) {
+            return Verdict::Inconclusive;
+        }
+
+        self.suspicion = (self.suspicion + (SICK_SHARE / usual_share).ln()).min(SUSPICION_MAX);
         if self.is_sick(now) && others.iter().all(|other| other.is_sick(now)) {
             return Verdict::AllSick;
         }
+        if others.iter().any(|other| other.does_better_than(self, now)) {
+            return Verdict::Sick;
+        }
 
-        // An endpoint that has had no calls meanwhile might have failed them too.
-        let mut compared = others
-            .iter()
-            .filter(|other| other.has_result_within(RESULT_LIFETIME, now) && other.last_result > self.last_good);
-        if compared.clone().next().is_none() && self.suspicion >= UNCOMPARED {
+        let has_calls =
+            |other: &Self| other.has_result_within(RESULT_LIFETIME, now) && other.has_served_since(self.last_good);
+        if self.suspicion >= UNCOMPARED && self.compared_since.is_none() && !others.iter().any(has_calls) {
             // The results so far could not be compared, so a verdict takes two further bad ones.
             self.suspicion = SICK / 3.0;
-            self.is_compared = true;
+            self.compared_since = Some(now);
+            self.passes_next_call = true;
         }
-        self.passes_next_call = self.is_compared;
-
-        // Beside frequent shared failures the test needs many results, which take a quiet caller long.
-        let is_down = self.is_down(now);
-        // An endpoint that redirects or rejects every call has no failures, and is no better.
-        let fails_less = |other: &Self| self.suspicion >= other.suspicion + SICK && !other.rejects_more_than(self);
-        let does_better = |other: &Self| other.bad_run == 0 && (is_down || fails_less(other));
-        if compared.any(does_better) { Verdict::Sick } else { Verdict::Inconclusive }
+        Verdict::Inconclusive
     }
 
     pub(super) fn avoid(&mut self, symptom: Symptom, waited: Duration, now: Instant) {
-        self.is_compared = false;
+        self.compared_since = None;
         self.passes_next_call = false;
-        self.avoidance =
-            Some(Avoidance { symptom, waited, since: now, last_trial: now, passed_over: 0, good_trials: 0 });
+        self.avoidance = Some(Avoidance {
+            symptom,
+            waited,
+            since: now,
+            last_trial: now,
+            passed_over: 0,
+            good_trials: 0,
+            open_trial: None,
+        });
     }
 
     pub(super) fn end_avoidance(&mut self) {
@@ -256,9 +283,12 @@ impl Vitals {
         self.avoidance.filter(|avoidance| avoidance.symptom == Symptom::Hang).map(|avoidance| avoidance.waited)
     }
 
-    /// Whether its calls take nearly as long as a `hang` elsewhere, so that it cannot take over that endpoint's work.
-    pub(super) fn is_backlogged(&self, hang: Duration) -> bool {
-        self.latency.is_some_and(|mean| mean > hang.as_secs_f32() / 2.0)
+    /// Whether it cannot take over the work of an endpoint that is `hanging`: its calls have become far slower than that
+    /// one's were, and take nearly as long as the `hang`.
+    pub(super) fn is_backlogged(&self, hanging: &Self, hang: Duration) -> bool {
+        let (Some(mean), Some(usual)) = (self.latency, hanging.latency) else { return false };
+
+        mean > BACKLOG_FACTOR * usual && mean > hang.as_secs_f32() / 2.0
     }
 
     pub(super) fn is_avoided(&self) -> bool {
@@ -266,12 +296,23 @@ impl Vitals {
     }
 
     /// What it is avoided for.
-    pub(super) fn symptom(&self) -> Option<Symptom> {
+    fn symptom(&self) -> Option<Symptom> {
         self.avoidance.filter(|avoidance| avoidance.good_trials == 0).map(|avoidance| avoidance.symptom)
+    }
+
+    /// The same for reports. They leave it out once its trial is overdue for lack of calls, because it may have recovered.
+    pub(super) fn current_symptom(&self, now: Instant) -> Option<Symptom> {
+        let avoidance = self.avoidance?;
+        let is_current = now < avoidance.last_trial + avoidance.trial_interval() + RESULT_LIFETIME;
+
+        self.symptom().filter(|_| is_current)
     }
 
     /// Counts a call that it could get. Returns whether another endpoint should get it.
     pub(super) fn passes(&mut self, now: Instant) -> bool {
+        if self.avoidance.is_some_and(|avoidance| avoidance.has_lasting_trial(now)) {
+            self.recover();
+        }
         let Some(avoidance) = &mut self.avoidance else { return std::mem::take(&mut self.passes_next_call) };
 
         avoidance.passed_over = avoidance.passed_over.saturating_add(1);
@@ -288,13 +329,43 @@ impl Vitals {
 
     /// Whether its results are no worse than those of `other`. One that fails fast has little load, too.
     pub(super) fn is_as_sound_as(&self, other: &Self) -> bool {
-        self.suspicion <= other.suspicion
-            && self.bad_share <= other.bad_share + SOUND_SHARE
-            && !self.rejects_more_than(other)
+        self.bad_share <= other.bad_share + SHARE_NOISE && !self.rejects_more_than(other)
+    }
+
+    /// Whether its results show that those of `suspect` are that endpoint's own fault.
+    fn does_better_than(&self, suspect: &Self, now: Instant) -> bool {
+        // An endpoint that has had no calls meanwhile might have failed them too.
+        if self.bad_run > 0 || !self.has_served_since(suspect.last_good) {
+            return false;
+        }
+
+        // An endpoint that redirects or rejects every call has no failures, and is no better.
+        let fails_less = suspect.suspicion >= self.suspicion + SICK && !self.rejects_more_than(suspect);
+        // Beside frequent shared failures the test needs many results, which take a quiet caller long.
+        fails_less || suspect.is_down(now)
+    }
+
+    /// Whether it has had a result since `time`, or the response head of a stream that is still open.
+    fn has_served_since(&self, time: Option<Instant>) -> bool {
+        self.last_result.max(self.last_response) > time
     }
 
     fn rejects_more_than(&self, other: &Self) -> bool {
-        self.rejected_share > other.rejected_share + REJECTED_MARGIN
+        self.rejected_share > other.rejected_share + SHARE_NOISE
+    }
+
+    /// Counts a bad result during its avoidance, beside others with this share of them.
+    fn fail_trial(&mut self, usual_share: f32) {
+        let Some(avoidance) = &mut self.avoidance else { return };
+
+        if avoidance.good_trials > 0 && usual_share > COMMON_SHARE {
+            // A sound endpoint would often fail its probation too.
+            self.recover();
+        } else {
+            // Its backoff goes on, so that an endpoint that fails only some calls stays out too.
+            avoidance.good_trials = 0;
+            avoidance.open_trial = None;
+        }
     }
 
     fn add_result(&mut self, is_bad: bool, now: Instant) {

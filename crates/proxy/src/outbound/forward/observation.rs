@@ -10,11 +10,13 @@ use crate::head::ResponseHead;
 use crate::http::exchange::{Exchange, Outcome};
 use crate::http::failure::Failure;
 use crate::http::message::{self, GRPC_SERVER_ERRORS};
-use crate::outbound::balance::{Backend, Endpoint, Scoring, Symptom, Target, Waiting};
+use crate::outbound::balance::{Backend, Endpoint, Scoring, Symptom, Target, Wait, Waiting};
 
 const GRPC_DEADLINE_EXCEEDED: u8 = 4;
 /// After this time without a response head, a request counts as a stream and no longer as load.
 const WAIT_MAX: Duration = Duration::from_secs(16);
+/// Until this time it is checked for a hang.
+const CHECK_MAX: Duration = Duration::from_secs(64);
 
 /// An attempt without a response head. Dropping it counts a timeout or a late cancellation.
 pub(super) struct Observation<'a> {
@@ -70,11 +72,14 @@ impl<'a> Observation<'a> {
 
     /// Counts the attempt as soon as it hangs, because it may never have a result. It has `waited` already.
     pub(super) async fn follow(&mut self, mut waited: Duration) {
-        while self.waiting.is_some() && waited < WAIT_MAX {
+        while self.call.scoring.is_some() && waited <= CHECK_MAX {
             // Until the request has ended, the instance may be waiting for the client.
             let request_ended = self.call.exchange.outcome().request_ended;
             if request_ended.is_some() {
-                self.call.check_for_hang(request_ended);
+                self.call.check_for_hang(request_ended, Wait::Open);
+            }
+            if waited >= WAIT_MAX {
+                self.waiting = None;
             }
 
             sleep(waited).await;
@@ -111,9 +116,6 @@ impl<'a> Observation<'a> {
             return None;
         }
 
-        if scoring.is_some_and(|scoring| scoring.recovers_by_head(endpoint)) {
-            self.call.count(None);
-        }
         Some(PendingStatus {
             backend: Arc::clone(backend),
             endpoint: Arc::clone(endpoint),
@@ -147,7 +149,7 @@ impl Drop for Observation<'_> {
             self.call.count(Some(Fault::Timeout));
         } else {
             // A client with a deadline of its own cancels the request, and some end it just before that.
-            self.call.check_for_hang(None);
+            self.call.check_for_hang(None, Wait::Cancelled);
         }
     }
 }
@@ -174,11 +176,11 @@ impl Drop for PendingStatus {
 }
 
 impl Call<'_> {
-    fn check_for_hang(&mut self, request_ended: Option<Instant>) {
+    fn check_for_hang(&mut self, request_ended: Option<Instant>, wait: Wait) {
         let Some(scoring) = &mut self.scoring else { return };
 
         let since = awaited_since(*scoring, request_ended);
-        if scoring.check_for_hang(self.target, self.endpoint, since, Instant::now()) {
+        if scoring.check_for_hang(self.target, self.endpoint, since, wait, Instant::now()) {
             self.exchange.count_avoidance(Symptom::Hang.reason());
         }
     }

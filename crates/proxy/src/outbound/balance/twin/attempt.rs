@@ -3,7 +3,7 @@
 use lictor_runtime::Rng;
 use tokio::time::Instant;
 
-use crate::outbound::balance::{Endpoint, Scoring, Target, Waiting};
+use crate::outbound::balance::{Endpoint, Scoring, Target, Wait, Waiting};
 
 pub(super) struct Attempt<'a> {
     target: &'a Target,
@@ -19,14 +19,16 @@ impl<'a> Attempt<'a> {
         Self { target, endpoint, scoring, waiting }
     }
 
-    /// It has no response yet. After the last check it no longer counts as waiting.
-    pub(super) fn check(&mut self, is_last: bool, now: Instant) {
+    /// It has no response, and is still open or has just been cancelled.
+    pub(super) fn check(&mut self, wait: Wait, now: Instant) {
         if let Some(scoring) = &mut self.scoring {
-            scoring.check_for_hang(self.target, self.endpoint, scoring.sent(), now);
+            scoring.check_for_hang(self.target, self.endpoint, scoring.sent(), wait, now);
         }
-        if is_last {
-            self.waiting = None;
-        }
+    }
+
+    /// It counts as a stream from now on, and no longer as load.
+    pub(super) fn stop_waiting(&mut self) {
+        self.waiting = None;
     }
 
     pub(super) fn respond(self, is_success: bool, now: Instant) {

@@ -119,6 +119,18 @@ fn calls_leave_a_failing_or_hanging_instance_within_two_seconds_and_return() {
 }
 
 #[test]
+fn instance_that_hangs_is_left_although_the_others_are_slow_too() {
+    for (seconds, deadline, is_of_route) in [(1.2, 2.0, true), (0.4, 1.5, false), (2.0, 60.0, false)] {
+        let mut scenario = Scenario { rate: 5.0, load: seconds * 5.0 / 300.0, ..sick_service(Sickness::Hangs) };
+        scenario.deadline = Deadline { seconds: deadline, is_of_route, is_propagated: false };
+        let Range { start, end } = sickness(&scenario);
+
+        let share = share(&run(&scenario, 0, Balancer::Default), start + 40.0..end);
+        assert!(share < 1.0, "calls of {seconds} s: {share}");
+    }
+}
+
+#[test]
 fn instance_that_fails_half_of_its_calls_is_left() {
     for has_zones in [false, true] {
         let scenario = Scenario { has_zones, ..sick_service(Sickness::Fails(0.5)) };
@@ -130,10 +142,12 @@ fn instance_that_fails_half_of_its_calls_is_left() {
 
 #[test]
 fn instance_that_is_fifty_times_slower_keeps_a_small_share() {
-    let scenario = sick_service(Sickness::Slow(50.0));
+    for broken_share in [0.0, 0.05] {
+        let scenario = Scenario { broken_share, ..sick_service(Sickness::Slow(50.0)) };
 
-    let share = share(&run(&scenario, 0, Balancer::Default), sickness(&scenario));
-    assert!((1.0..10.0).contains(&share), "{share}");
+        let share = share(&run(&scenario, 0, Balancer::Default), sickness(&scenario));
+        assert!((1.0..10.0).contains(&share), "{broken_share} fail everywhere: {share}");
+    }
 }
 
 #[test]

@@ -12,11 +12,13 @@ use tokio::time::Instant;
 use super::attempt::Attempt;
 use super::instance::{Instance, Status};
 use super::scenario::{Call, Life, Scenario};
-use crate::outbound::balance::{Backend, OutlierPolicy, Pick, SUSPENSION, Target};
+use crate::outbound::balance::{Backend, OutlierPolicy, Pick, SUSPENSION, Target, Wait};
 
 /// When a proxy first looks at a request without a response, and how long it goes on looking.
 const FIRST_CHECK: f64 = 0.5;
-const LAST_CHECK: f64 = 16.0;
+const LAST_CHECK: f64 = 64.0;
+/// For how long a request counts as load.
+const WAIT_MAX: f64 = 16.0;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Balancer {
@@ -164,14 +166,18 @@ impl Pending<'_> {
     ) -> Option<(f64, Event, Self)> {
         match event {
             Event::Check(wait) => {
-                self.attempt.check(wait >= LAST_CHECK, now);
+                self.attempt.check(Wait::Open, now);
+                if wait >= WAIT_MAX {
+                    self.attempt.stop_waiting();
+                }
+
                 let (time, event) = self.next_event(wait * 2.0);
                 return Some((time, event, self));
             }
             Event::Response(Status::ServerError) => self.attempt.fail(false, now, rng),
             Event::Response(status) => self.attempt.respond(status == Status::Ok, now),
             Event::Deadline if scenario.deadline.is_of_route => self.attempt.fail(true, now, rng),
-            Event::Deadline => self.attempt.check(true, now),
+            Event::Deadline => self.attempt.check(Wait::Cancelled, now),
         }
         None
     }
