@@ -20,6 +20,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 
 pub(in crate::http) struct Budget {
     unread: AtomicUsize,
+    streams: AtomicUsize,
     /// The bodies that have yielded more than a few small frames.
     bulk_bodies: AtomicUsize,
     /// The window of every stream, or 0 if windows adapt.
@@ -40,6 +41,7 @@ impl Default for Budget {
     fn default() -> Self {
         Self {
             unread: AtomicUsize::new(0),
+            streams: AtomicUsize::new(0),
             bulk_bodies: AtomicUsize::new(0),
             fixed: AtomicUsize::new(0),
             began: Instant::now(),
@@ -86,6 +88,14 @@ impl Budget {
         self.unread.fetch_sub(bytes, Ordering::Relaxed);
     }
 
+    pub(super) fn open_stream(&self) {
+        self.streams.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn close_stream(&self) {
+        self.streams.fetch_sub(1, Ordering::Relaxed);
+    }
+
     pub(super) fn open_bulk(&self) {
         self.bulk_bodies.fetch_add(1, Ordering::Relaxed);
     }
@@ -102,7 +112,10 @@ impl Budget {
         let period = self.began.elapsed().as_secs() / PERIOD.as_secs();
 
         let recent: usize = promised.iter().filter(|sum| sum.period + 1 >= period).map(|sum| sum.bytes).sum();
-        let free = total().saturating_sub(recent + self.unread.load(Ordering::Relaxed));
+        // A burst of streams is about to fill their initial windows. They may also be idle, so they leave a quarter.
+        let others = self.streams.load(Ordering::Relaxed).saturating_sub(1);
+        let reserved = (others * INITIAL).min(total() / 4 * 3);
+        let free = total().saturating_sub(recent + reserved.max(self.unread.load(Ordering::Relaxed)));
         let window = desired.min(free / SHARES).max(INITIAL);
 
         *promise = Promise { period, bytes: window.max(credit) - INITIAL };
@@ -167,6 +180,20 @@ mod tests {
             let even = 32 * MIB / (streams + SHARES - 1);
             assert!(windows.iter().all(|window| (even..=even + INITIAL).contains(window)), "{windows:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn burst_of_streams_leaves_a_quarter_of_the_budget_for_wider_windows() {
+        let budget = sidecar_budget();
+        let mut promises = [Promise::default(); 500];
+        for _ in &promises {
+            budget.open_stream();
+        }
+
+        let windows = promises.each_mut().map(|promise| budget.allow(WIDEST, 0, promise));
+
+        assert_eq!(windows[0], 2 * MIB);
+        assert!(windows.iter().sum::<usize>() <= 500 * INITIAL + 8 * MIB);
     }
 
     #[tokio::test(start_paused = true)]

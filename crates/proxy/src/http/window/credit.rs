@@ -46,6 +46,8 @@ pub(in crate::http) struct Credit {
 impl Credit {
     /// Opens the window as wide as recent bodies have needed it, which saves a large body the round trips of growth.
     pub(in crate::http) fn open(windows: &Arc<Windows>, stream: u32) -> Self {
+        windows.budget.open_stream();
+
         let fixed = windows.budget.fixed_window();
         let expected = windows.expected.load(Ordering::Relaxed);
         let adapted = if expected > INITIAL { expected.next_power_of_two() } else { INITIAL };
@@ -112,6 +114,7 @@ impl Credit {
             self.windows.updates.lock().remove(&self.stream);
             self.report_stop();
         }
+        self.windows.budget.close_stream();
         self.windows.budget.withdraw(&mut self.promise);
         self.windows.expect(self.received.min(self.window.max(SHORT_LINK_MAX)));
     }
