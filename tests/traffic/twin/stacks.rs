@@ -20,10 +20,11 @@ const HTTPX_UPLOADS: Scenario = Scenario {
     meshes: 3,
     ..HTTP2
 };
-/// OkHttp goes on using a window after it has acknowledged a narrower one.
+/// OkHttp goes on using a window after it has acknowledged a narrower one. The warm-up lets it learn a gateway's limit
+/// of streams.
 const OKHTTP_UPLOADS: Scenario = Scenario {
     client: OkHttp,
-    load: Load { calls: 150, upload: 1_000_000, hold_ms: 4000, ..Load::SMALL },
+    load: Load { warm_ups: 1, calls: 150, upload: 1_000_000, hold_ms: 4000, ..Load::SMALL },
     meshes: 3,
     ..HTTP2
 };

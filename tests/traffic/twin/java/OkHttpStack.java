@@ -1,15 +1,13 @@
-import java.io.IOException;
+import java.io.ByteArrayOutputStream;
 import java.net.InetSocketAddress;
 import java.net.Proxy;
 import java.time.Duration;
 import java.util.List;
-import okhttp3.MediaType;
 import okhttp3.OkHttpClient;
 import okhttp3.Protocol;
 import okhttp3.Request;
 import okhttp3.RequestBody;
 import okhttp3.Response;
-import okio.BufferedSink;
 
 /** OkHttp as a client. */
 final class OkHttpStack {
@@ -17,22 +15,16 @@ final class OkHttpStack {
     OkHttpClient client = new OkHttpClient.Builder()
         .protocols(List.of(Protocol.H2_PRIOR_KNOWLEDGE))
         .proxy(Proxy.NO_PROXY)
+        // A retry would hide a reset.
+        .retryOnConnectionFailure(false)
         .readTimeout(Duration.ZERO)
         .writeTimeout(Duration.ZERO)
         .build();
 
     return call -> {
-      var body = new RequestBody() {
-        @Override
-        public MediaType contentType() {
-          return null;
-        }
-
-        @Override
-        public void writeTo(BufferedSink sink) throws IOException {
-          call.send(sink.outputStream());
-        }
-      };
+      var bytes = new ByteArrayOutputStream();
+      call.send(bytes);
+      RequestBody body = RequestBody.create(bytes.toByteArray());
 
       Request request = new Request.Builder().url(Load.url(address, call)).post(body).build();
       try (Response response = client.newCall(request).execute()) {
