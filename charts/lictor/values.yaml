@@ -1,6 +1,6 @@
 # docs/reference/helm-values.md is generated from the comments in this file.
 
-# The Kubernetes distribution, which sets the [defaults](../how-to/kubernetes/platforms.md) of `cni` and `assignedUIDs`.
+# The Kubernetes distribution, which sets the [defaults](../manual/platforms.md) of `cni` and `assignedUIDs`.
 # `auto` detects GKE and OpenShift, except under `helm template`. Set `k3s` only if it runs its own Flannel.
 platform: auto
 
@@ -34,9 +34,9 @@ secretNamespaces: []
 # Further namespaces that `spec.sync.toKubernetes` may name, if `datacenterNamespaces` is set.
 syncNamespaces: []
 # Namespaces, besides the release's, whose ConsulDatacenters and ConsulACLTokens may name any other namespace, whatever
-# [rights their author has](../explanation/security.md#references-to-other-namespaces).
+# [rights their author has](security.md#references-to-other-namespaces).
 trustedNamespaces: []
-# Add the [kinds that a member namespace may use](../explanation/security.md#kubernetes) to the roles `admin`, `edit` and `view`.
+# Add the [kinds that a member namespace may use](security.md#kubernetes) to the roles `admin`, `edit` and `view`.
 aggregateRoles: true
 
 # The cluster's DNS domain. If empty, the operator reads it from its pod's DNS search list.
@@ -93,7 +93,7 @@ cni:
   priorityClassName: system-node-critical
 
 gateways:
-  # Run [gateways](../how-to/kubernetes/gateway.md), and apply routes on Services. The operator can then read Secrets and
+  # Run [gateways](../manual/gateway.md), and apply routes on Services. The operator can then read Secrets and
   # write Deployments in `gateways.namespaces`.
   enabled: false
   # Namespaces whose Gateways, routes and certificates the operator reads, in addition to the release's namespace. The

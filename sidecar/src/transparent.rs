@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Invariants
-//! - Nothing leaves in plain text only because the address table is late: docs/explanation/address-table.md.
+//! - Nothing leaves in plain text only because the address table is late: docs/reference/address-table.md.
 //! - No listener accepts connections before the address table and the mesh's settings are loaded.
 
 mod destinations;

@@ -1,5 +1,5 @@
 //! Consul's published vulnerabilities that no other test covers, tried on an agent with default deny.
-//! `docs/explanation/cves.md` lists them all.
+//! `design/cves.md` lists them all.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Load patterns from other operators' outages. See `docs/explanation/testing.md`.
+//! Load patterns from other operators' outages. See `design/testing.md`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

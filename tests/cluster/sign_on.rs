@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 const ROOT: &str = "5e1c0a7d-0000-4000-8000-000000000001";
 const REDIRECT: &str = "http://localhost:8550/oidc/callback";
-const MANUAL: &str = include_str!("../../docs/how-to/single-sign-on.md");
+const MANUAL: &str = include_str!("../../docs/manual/single-sign-on.md");
 const NO_CONTRACTOR: &str = "contractors not in list.groups";
 
 /// A server with the auth method `sso`.

@@ -76,7 +76,7 @@ pub(crate) fn helm_waits_for_a_datacenter_that_says_why_it_cannot_start(Fixture 
 
 /// Runs the guide's health check on each condition of the reference.
 pub(crate) fn argo_shows_every_condition(Fixture { harness, .. }: &Fixture) -> Outcome {
-    let guide = read("docs/how-to/kubernetes/gitops.md")?;
+    let guide = read("docs/reference/tasks/gitops.md")?;
     let data = guide.split("```").nth(1).and_then(|block| block.strip_prefix("yaml")).ok_or("the guide has no YAML")?;
     let settings = harness
         .write("argocd-cm.yaml", &format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: argocd-cm}}{data}"))?;

@@ -16,7 +16,7 @@ use crate::{
     plugin, seconds,
 };
 
-const PAGE: &str = "docs/tutorials/kubernetes.md";
+const PAGE: &str = "docs/manual/tutorial.md";
 const MANIFEST_DIRECTORY: &str = "examples/shop/";
 const MANIFESTS: [&str; 4] = ["values.yaml", "shop.yaml", "gateway-values.yaml", "gateway.yaml"];
 /// The cluster has no route to this file.

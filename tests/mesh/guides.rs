@@ -32,7 +32,7 @@ fn open(page: &'static str, dev: &Dev) -> Guide {
 #[test]
 fn company_ca_with_an_offline_root() {
     let dev = Dev::start();
-    let mut guide = open("company-ca.md", &dev);
+    let mut guide = open("manual/company-ca.md", &dev);
 
     guide.follow("Before you begin");
     guide.follow("An offline root");
@@ -47,7 +47,7 @@ fn company_ca_with_vault() {
     let _vault = Process::start("vault", Command::new(&binary).args(vault::server_arguments(&host).split(' ')));
 
     let dev = Dev::start();
-    let mut guide = open("company-ca.md", &dev);
+    let mut guide = open("manual/company-ca.md", &dev);
     guide.install("vault", &binary);
     guide.export("VAULT_ADDR", &format!("http://{host}:8200"));
     guide.export("VAULT_TOKEN", vault::ROOT_TOKEN);
@@ -65,7 +65,7 @@ fn protect_a_service() {
     let dev = Dev::start();
     let authorizer = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port");
 
-    let mut guide = open("protect-a-service.md", &dev);
+    let mut guide = open("reference/tasks/protect-a-service.md", &dev);
     guide.replace("127.0.0.1:9181", &authorizer.to_string());
     guide.replace(", 9181)", &format!(", {})", authorizer.port()));
 
@@ -75,27 +75,27 @@ fn protect_a_service() {
 #[test]
 fn l7_intentions() {
     let dev = Dev::start();
-    open("l7-intentions.md", &dev).follow_steps();
+    open("reference/tasks/l7-intentions.md", &dev).follow_steps();
 }
 
 #[test]
 fn retries_and_timeouts() {
     let dev = Dev::start();
-    open("l7-intentions.md", &dev).follow("1. Declare the protocol");
+    open("reference/tasks/l7-intentions.md", &dev).follow("1. Declare the protocol");
 
-    open("retries-and-timeouts.md", &dev).follow_steps();
+    open("vms/retries-and-timeouts.md", &dev).follow_steps();
 }
 
 #[test]
 fn acls() {
     let dev = Dev::start();
-    open("acls.md", &dev).follow_steps();
+    open("reference/tasks/acls.md", &dev).follow_steps();
 }
 
 #[test]
 fn changes() {
     let dev = Dev::start();
-    open("changes.md", &dev).follow_steps();
+    open("reference/tasks/changes.md", &dev).follow_steps();
 }
 
 #[test]
@@ -108,14 +108,14 @@ fn backup() {
 #[ignore = "left to --full: dc2 takes 10 s to adopt the root"]
 fn relay() {
     let dev = start(&["-datacenters=2"]);
-    open("relay.md", &dev).follow_steps();
+    open("vms/relay.md", &dev).follow_steps();
 }
 
 #[test]
 fn traffic_and_tap() {
     let dev = start(&["-demo"]);
 
-    for page in ["traffic.md", "tap.md"] {
+    for page in ["manual/traffic.md", "reference/tasks/tap.md"] {
         let mut guide = open(page, &dev);
         guide.ignore_numbers();
         guide.follow_steps();
@@ -125,5 +125,5 @@ fn traffic_and_tap() {
 #[test]
 fn keys_and_locks() {
     let dev = start(&[]);
-    open("keys-and-locks.md", &dev).follow_steps();
+    open("manual/keys-and-locks.md", &dev).follow_steps();
 }

@@ -1,5 +1,5 @@
 //! Regressions from other systems involving delayed messages, one-way links and snapshots, run with seeds biased
-//! towards those faults. `docs/explanation/testing.md` lists them all.
+//! towards those faults. `design/testing.md` lists them all.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -24,7 +24,7 @@ const FILE_LANGUAGES: [&str; 2] = ["hcl", "python"];
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// A page under `docs/how-to`, and the shell that follows it. Its methods panic if the page is wrong.
+/// A page under `docs`, and the shell that follows it. Its methods panic if the page is wrong.
 pub struct Guide {
     name: &'static str,
     page: String,
@@ -38,7 +38,7 @@ pub struct Guide {
 impl Guide {
     /// Reads the page. Its `lictor` is the binary under test, and calls the agent at `http_address`.
     pub fn open(name: &'static str, http_address: &str) -> Self {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/how-to").join(name);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
         let page = fs::read_to_string(path).unwrap_or_else(|error| panic!("failed to read {name}: {error}"));
         let preamble = "set -e -o pipefail\nexport PATH=$PWD:$PATH no_proxy='*'\nunset ${!CONSUL_*}\n".to_owned();
         let directory = tempfile::tempdir().expect("a temporary directory");

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use crate::source::{assert_exists, files, read, root};
 
-const REGRESSIONS: &str = "docs/explanation/testing.md";
-const DECISION_INDEX: &str = "docs/decisions/README.md";
+const REGRESSIONS: &str = "design/testing.md";
+const DECISION_INDEX: &str = "design/decisions/README.md";
 
 #[test]
 fn listed_regressions_have_their_tests() {
@@ -24,7 +24,7 @@ fn listed_regressions_have_their_tests() {
 
 #[test]
 fn every_listed_cve_has_a_test_or_a_reason() {
-    let page = read("docs/explanation/cves.md");
+    let page = read("design/cves.md");
     let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| CVE-")).collect();
     assert!(rows.len() >= 34, "only {} CVEs are listed", rows.len());
     for row in rows {
@@ -65,8 +65,8 @@ fn header(path: &str, name: &str) -> String {
 #[test]
 fn every_decision_has_its_four_parts_and_is_in_the_index() {
     let index = read(DECISION_INDEX);
-    for (path, text) in files("docs/decisions", &["md"]).into_iter().filter(|(path, _)| path != DECISION_INDEX) {
-        assert!(index.contains(path.trim_start_matches("docs/decisions/")), "{DECISION_INDEX} lacks {path}");
+    for (path, text) in files("design/decisions", &["md"]).into_iter().filter(|(path, _)| path != DECISION_INDEX) {
+        assert!(index.contains(path.trim_start_matches("design/decisions/")), "{DECISION_INDEX} lacks {path}");
         for part in ["## Context", "## Decision", "## Consequences", "## What would change our mind"] {
             assert!(text.contains(part), "{path} lacks {part:?}");
         }

@@ -47,8 +47,8 @@ const ETCD_STEP: &str = "compare";
 const GO_STEP: &str = "resilience";
 /// Names a newer Consul than Debian's. `tests/src/consul.rs` reads it for `lictor-bench`.
 const CONSUL_VARIABLE: &str = "LICTOR_CONSUL";
-const PAGE: &str = "docs/explanation/performance.md";
-const CHART: &str = "docs/explanation/performance.svg";
+const PAGE: &str = "docs/reference/performance.md";
+const CHART: &str = "docs/reference/performance.svg";
 /// The files with tables of results.
 const DOCUMENTS: [&str; 3] = [PAGE, "README.md", "bench/README.md"];
 

@@ -50,7 +50,7 @@ pub(crate) fn start(workspace: &Workspace) -> Result<()> {
         "\nThe shop responds, with mTLS between its services:\n\n$ {CALL}\n{response}\n\n\
          Try this, as root and in {root}:\n\n  {alias}\n  kubectl get consuldatacenters,pods -A\n  kubectl lictor stat -n shop\n  \
          {DENY}   # orders may no longer call payments\n  {CALL}\n  {APPLY}   # allows it again\n\n\
-         docs/tutorials/kubernetes.md explains each step. The cluster runs until:\n\n  cargo xtask demo --stop",
+         docs/manual/tutorial.md explains each step. The cluster runs until:\n\n  cargo xtask demo --stop",
         response = response.trim_end(),
         root = workspace.root.display(),
     );
@@ -105,7 +105,7 @@ fn kubectl_alias(workspace: &Workspace, binaries: &Path) -> Result<String> {
 mod tests {
     use super::*;
 
-    const TUTORIAL: &str = include_str!("../../docs/tutorials/kubernetes.md");
+    const TUTORIAL: &str = include_str!("../../docs/manual/tutorial.md");
 
     #[test]
     fn alias_finds_the_plugin() {

@@ -1,7 +1,7 @@
 //! `cargo xtask docs` and the `site` level: builds the manual as a searchable site with mdBook, and checks its links.
 //!
 //! ```text
-//! docs/README.md ─> summary ─> pages, with every file that they link to ─> mdBook ─> links
+//! the parts' indexes ─> summary ─> pages, with every file that they link to ─> mdBook ─> links
 //! ```
 //!
 //! Invariants
@@ -66,7 +66,7 @@ fn write_sources(workspace: &Workspace, book: &Path) -> Result<()> {
         write(&book.join(destination), checkout.read(source)?)?;
     }
 
-    let summary = Summary::parse(&checkout.read(summary::INDEX)?, &checkout.read(summary::DECISIONS)?);
+    let summary = Summary::read(|path| checkout.read(path))?;
     summary.check_against(&checkout.files)?;
 
     let sources = book.join("src");
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn link_resolves_from_the_directory_of_its_page() {
-        assert_eq!(resolve("docs/how-to/tap.md", "../../examples/./shop/").as_deref(), Some("examples/shop"));
+        assert_eq!(resolve("docs/manual/tap.md", "../../examples/./shop/").as_deref(), Some("examples/shop"));
         assert_eq!(resolve("README.md", "LICENSE").as_deref(), Some("LICENSE"));
         assert_eq!(resolve("docs/README.md", "../../LICENSE"), None);
         assert_eq!(resolve("README.md", "/LICENSE"), None);

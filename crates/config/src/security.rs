@@ -47,7 +47,7 @@ pub(crate) fn safety(keys: &mut Keys<'_>, config: &mut Config) {
     if config.dev {
         keys.warnings.push(format!(
             "-dev on {bind} is for development only; agents on other machines can join if all run with -insecure, see \
-             docs/tutorials/local.md"
+             docs/vms/local-agent.md"
         ));
         return;
     }

@@ -175,7 +175,7 @@ fn dev_agent_is_in_memory_server_on_loopback_by_default() {
         ("10.0.0.7".into(), "10.0.0.7".into())
     );
     assert!(beyond.is_trial() && !beyond.acl.enabled && beyond.gossip.is_encrypted());
-    assert!(beyond.warnings.iter().any(|warning| warning.contains("docs/tutorials/local.md")), "{:?}", beyond.warnings);
+    assert!(beyond.warnings.iter().any(|warning| warning.contains("docs/vms/local-agent.md")), "{:?}", beyond.warnings);
     assert_eq!(config.addresses.grpc, ["0.0.0.0:8502".parse().unwrap()]);
     assert_eq!(config.addresses.grpc_tls, ["0.0.0.0:8503".parse().unwrap()]);
     let without = Flags { dev: true, grpc_port: Some(-1), ..Flags::default() };

@@ -4,7 +4,7 @@
 //! - A UDP worker stops receiving while [`QUERIES_MAX`] queries are in flight. Further packets wait in the kernel's
 //!   buffer or are dropped there.
 //! - UDP queries are rate-limited per source, except from loopback.
-//! - A UDP response to a public source is at most a configured multiple of the query's size: docs/decisions/0024.
+//! - A UDP response to a public source is at most a configured multiple of the query's size: design/decisions/0024.
 //! - There are at most [`CONNECTIONS_MAX`] TCP connections, and [`CONNECTIONS_PER_SOURCE`] per source. Each handles one
 //!   query at a time and closes after idling for [`IDLE_LIMIT`].
 

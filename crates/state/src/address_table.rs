@@ -1,4 +1,4 @@
-//! Reads of the address table. Its storage is the KV table: docs/decisions/0035.
+//! Reads of the address table. Its storage is the KV table: design/decisions/0035.
 //!
 //! Invariants
 //! - A read costs what has changed since its cursor, not what the table holds.

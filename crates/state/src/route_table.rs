@@ -1,4 +1,4 @@
-//! Reads of the route table. Its storage is the KV table: docs/decisions/0076.
+//! Reads of the route table. Its storage is the KV table: design/decisions/0076.
 //!
 //! Invariants
 //! - A scope without its header has no rows for a reader.

@@ -12,7 +12,7 @@ const INTRODUCTION: &str = "\
 API version `lictor.dev/v1alpha1`, namespaced, short name `cdc`.
 `spec: {}` is valid and selects every default. `kubectl explain consuldatacenter.spec` shows the same descriptions.
 
-[Install](../how-to/kubernetes/install.md) has an example and lists the objects that the operator creates.
+[Install](../manual/install.md) has an example and lists the objects that the operator creates.
 [Conditions](conditions.md) lists their reasons.
 ";
 
@@ -20,7 +20,7 @@ const BACKUP_INTRODUCTION: &str = "\
 # Backup resources
 
 API version `lictor.dev/v1alpha1`, in the namespace of their ConsulDatacenter.
-[Back up](../how-to/kubernetes/backup.md) and [Restore](../how-to/kubernetes/restore.md) have examples, and
+[Back up](../manual/backup.md) and [Restore](../manual/restore.md) have examples, and
 [Backups](backups.md) has the rules.
 ";
 

@@ -21,7 +21,7 @@ async fn steps_lead_to_a_token_with_the_role() {
     // Another test may have the default port of the callback.
     let listener = free_address();
     let callback = format!("http://{listener}/oidc/callback");
-    let mut guide = Guide::open("single-sign-on.md", &format!("{}:8500", mesh.agent.address));
+    let mut guide = Guide::open("manual/single-sign-on.md", &format!("{}:8500", mesh.agent.address));
     guide.replace("lictor login ", &format!("lictor login -oidc-callback-listen-addr {listener} "));
 
     let client = json!({

@@ -15,7 +15,9 @@ use crate::{
     plugin, seconds,
 };
 
-const PAGE: &str = "docs/how-to/kubernetes/adopt-consul.md";
+const PAGE: &str = "docs/consul/adopt-consul.md";
+/// The path of that page up to release 0.6.0.
+const RELEASED_PAGE: &str = "docs/how-to/kubernetes/adopt-consul.md";
 pub(super) const IMAGE: &str = "ci.local/consul:debian";
 /// The address of the first node, and so of its agent.
 pub(super) const NODE_AGENT: &str = "10.240.0.1:8500";
@@ -41,23 +43,23 @@ pub(super) struct Guide {
 
 impl Guide {
     pub(super) fn current(harness: &Harness) -> Outcome<Self> {
-        Self::new(harness, &repository(), &images::binary("LICTOR_BINARY")?, &LictorImage::from_env()?)
+        Self::new(harness, &repository(), PAGE, &images::binary("LICTOR_BINARY")?, &LictorImage::from_env()?)
     }
 
     pub(super) fn of_release(harness: &Harness, release: Release) -> Outcome<Self> {
         let root = repository().display().to_string();
         shell(
             harness,
-            &format!("git -C {root} archive --prefix=release/ {} charts crds {PAGE} | tar -x", release.commit),
+            &format!("git -C {root} archive --prefix=release/ {} charts crds {RELEASED_PAGE} | tar -x", release.commit),
         )?;
 
         let image = images::load_release(harness, release)?;
-        Self::new(harness, &harness.scratch("release")?, &images::binary(release.variable)?, &image)
+        Self::new(harness, &harness.scratch("release")?, RELEASED_PAGE, &images::binary(release.variable)?, &image)
     }
 
     /// Also links what the commands name into the scratch directory.
-    fn new(harness: &Harness, root: &Path, binary: &str, image: &LictorImage) -> Outcome<Self> {
-        let page = fs::read_to_string(root.join(PAGE)).map_err(|error| format!("cannot read {PAGE}: {error}"))?;
+    fn new(harness: &Harness, root: &Path, path: &str, binary: &str, image: &LictorImage) -> Outcome<Self> {
+        let page = fs::read_to_string(root.join(path)).map_err(|error| format!("cannot read {path}: {error}"))?;
         let root = root.display();
         shell(
             harness,
@@ -67,7 +69,7 @@ impl Guide {
         let page = page
             .replace("helm install lictor", &format!("helm install --set {},replicas=1 lictor", image.helm_values()?));
         let [install, plan, adopt, remove] = code_blocks(&page, "sh")[..] else {
-            return Err(format!("{PAGE} lacks a step"));
+            return Err(format!("{path} lacks a step"));
         };
 
         Ok(Self { install: install.into(), plan: plan.into(), adopt: adopt.into(), remove: remove.into() })

@@ -17,7 +17,7 @@ use crate::{
     tutorial::read,
 };
 
-const PAGE: &str = "docs/how-to/kubernetes/replace-consul-k8s.md";
+const PAGE: &str = "docs/consul/replace-consul-k8s.md";
 const SHOP: &str = "shop";
 const RATE: u32 = 10;
 const VALUES: &str = "

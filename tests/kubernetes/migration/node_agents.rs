@@ -11,7 +11,7 @@ use crate::{
     plugin, seconds,
 };
 
-const PAGE: &str = "docs/how-to/kubernetes/node-agents.md";
+const PAGE: &str = "docs/consul/node-agents.md";
 const PASSING: &str = "/v1/health/service/orders?passing";
 
 /// The part of [`serve_their_nodes`] that the default run has time for.

@@ -107,7 +107,7 @@ pub(crate) fn promotes_a_good_version_and_rolls_back_a_bad_one(Fixture { harness
 
 /// The guide with shorter intervals. The sample's arguments stand for the versions of the image.
 fn guide(harness: &Harness) -> Outcome<Guide<'_>> {
-    let mut guide = Guide::open(harness, "docs/how-to/kubernetes/flagger.md")?;
+    let mut guide = Guide::open(harness, "docs/reference/tasks/flagger.md")?;
     guide.replace("http://prometheus-operated.monitoring:9090", PROMETHEUS);
     guide.replace("interval: 1m", "interval: 12s");
     guide.replace("interval: 2m", "interval: 24s");

@@ -8,7 +8,7 @@ use crate::{
     manifests::SYSTEM,
 };
 
-const PAGE: &str = "docs/how-to/kubernetes/peer.md";
+const PAGE: &str = "docs/manual/peer.md";
 pub(super) const SHOP: &str = "shop";
 
 /// Leaves the mesh gateways running, and neither a peering nor a shop.

@@ -11,7 +11,7 @@ use crate::{
     plugin, seconds,
 };
 
-const PAGE: &str = "docs/how-to/kubernetes/teams.md";
+const PAGE: &str = "docs/reference/tasks/teams.md";
 /// The team's user and its namespace.
 const TEAM: &str = "staging";
 

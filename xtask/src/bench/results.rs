@@ -169,7 +169,7 @@ progress
 
     /// Ratios of the README and the performance page.
     fn published_ratios() -> Vec<Row> {
-        let pages = [include_str!("../../../README.md"), include_str!("../../../docs/explanation/performance.md")];
+        let pages = [include_str!("../../../README.md"), include_str!("../../../docs/reference/performance.md")];
         let mut rows = Results::parse(&pages.join("\n")).0;
         rows.retain(|row| row.cells.get("times better").is_some_and(|cell| cell != NONE));
         assert!(rows.len() > 40, "only {} ratios were found", rows.len());

@@ -2,7 +2,7 @@
 //!
 //! Invariant
 //! - An endpoint that is listed as outside the mesh is looked up in the catalog before it is dialled in plain text. Its
-//!   row may be older than its sidecar: docs/decisions/0036.
+//!   row may be older than its sidecar: design/decisions/0036.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -1,5 +1,5 @@
 //! Regression tests for bugs in other projects and in earlier openraft releases, each named after its source.
-//! `docs/explanation/testing.md` lists them all.
+//! `design/testing.md` lists them all.
 
 use std::path::Path;
 use std::sync::Arc;

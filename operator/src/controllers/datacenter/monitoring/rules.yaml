@@ -1,5 +1,5 @@
 # The alerts of one datacenter. The operator fills in its NAMESPACE/NAME. tests/compat/alerts.yaml tests each alert, and
-# docs/how-to/kubernetes/runbook.md has a section for each.
+# docs/reference/runbook.md has a section for each.
 groups:
   - name: lictor-servers
     rules:
@@ -12,7 +12,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Datacenter $datacenter has no quorum; writes and new pods fail.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorquorumlost
+          runbook: docs/reference/runbook.md#lictorquorumlost
       - alert: LictorQuorumAtRisk
         expr: >-
           max by (lictor_datacenter) (lictor_operator_datacenter_quorum_margin{lictor_datacenter="$datacenter"}) == 0
@@ -21,28 +21,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Datacenter $datacenter loses its quorum if one more server fails.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorquorumatrisk
+          runbook: docs/reference/runbook.md#lictorquorumatrisk
       - alert: LictorServerDown
         expr: max by (lictor_datacenter, pod) (up{lictor_datacenter="$datacenter", job="lictor-server"}) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Prometheus cannot scrape server {{ $labels.pod }} of $datacenter."
-          runbook: docs/how-to/kubernetes/runbook.md#lictorserverdown
+          runbook: docs/reference/runbook.md#lictorserverdown
       - alert: LictorLeaderFlapping
         expr: sum by (lictor_datacenter) (increase(consul_raft_state_leader{lictor_datacenter="$datacenter"}[15m])) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Datacenter $datacenter elected more than five leaders in 15 minutes.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorleaderflapping
+          runbook: docs/reference/runbook.md#lictorleaderflapping
       - alert: LictorStateDiverged
         expr: max by (lictor_datacenter) (consul_state_differing_servers{lictor_datacenter="$datacenter"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: The servers of $datacenter hold different data.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorstatediverged
+          runbook: docs/reference/runbook.md#lictorstatediverged
       - alert: LictorStateLost
         expr: >-
           max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
@@ -51,7 +51,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Datacenter $datacenter has lost its state and waits for a restore.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorstatelost
+          runbook: docs/reference/runbook.md#lictorstatelost
       - alert: LictorVolumeFilling
         expr: >-
           max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
@@ -60,7 +60,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A server volume of $datacenter is almost full; writes fail when all are full.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorvolumefilling
+          runbook: docs/reference/runbook.md#lictorvolumefilling
       - alert: LictorNotFederated
         expr: >-
           max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
@@ -69,7 +69,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Datacenter $datacenter is cut off from its federation; a secondary gets no new intention or revocation.
-          runbook: docs/how-to/kubernetes/runbook.md#lictornotfederated
+          runbook: docs/reference/runbook.md#lictornotfederated
   - name: lictor-capacity
     rules:
       - alert: LictorWatchesNearLimit
@@ -80,7 +80,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.pod }} of $datacenter holds more than 80 % of the watches that it allows."
-          runbook: docs/how-to/kubernetes/runbook.md#lictorwatchesnearlimit
+          runbook: docs/reference/runbook.md#lictorwatchesnearlimit
       - alert: LictorNamespaceWatchesNearLimit
         expr: >-
           max by (lictor_datacenter, pod) (consul_rpc_watches_largest_namespace{lictor_datacenter="$datacenter"}
@@ -89,7 +89,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "One namespace holds more than 80 % of the watches that {{ $labels.pod }} of $datacenter allows it."
-          runbook: docs/how-to/kubernetes/runbook.md#lictornamespacewatchesnearlimit
+          runbook: docs/reference/runbook.md#lictornamespacewatchesnearlimit
       - alert: LictorSidecarsNearLimit
         expr: >-
           max by (lictor_datacenter, pod) (consul_rpc_sidecars{lictor_datacenter="$datacenter"}
@@ -98,7 +98,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.pod }} of $datacenter has more than 80 % of the connections that it allows."
-          runbook: docs/how-to/kubernetes/runbook.md#lictorsidecarsnearlimit
+          runbook: docs/reference/runbook.md#lictorsidecarsnearlimit
       # The load of all servers against the limits of all but the largest. A single server has no such margin by design.
       - alert: LictorNoSpareServer
         expr: >-
@@ -112,7 +112,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: If one server of $datacenter stops, the others cannot take its sidecars.
-          runbook: docs/how-to/kubernetes/runbook.md#lictornospareserver
+          runbook: docs/reference/runbook.md#lictornospareserver
       - alert: LictorSidecarsUnbalanced
         expr: >-
           max by (lictor_datacenter, pod) (consul_rpc_sidecars{lictor_datacenter="$datacenter"}
@@ -121,28 +121,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.pod }} of $datacenter has more than its share of the sidecars."
-          runbook: docs/how-to/kubernetes/runbook.md#lictorsidecarsunbalanced
+          runbook: docs/reference/runbook.md#lictorsidecarsunbalanced
       - alert: LictorPeerDisconnected
         expr: max by (lictor_datacenter, peer_name) (consul_peering_healthy{lictor_datacenter="$datacenter"}) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "$datacenter is not connected to its peer {{ $labels.peer_name }}."
-          runbook: docs/how-to/kubernetes/runbook.md#lictorpeerdisconnected
+          runbook: docs/reference/runbook.md#lictorpeerdisconnected
       - alert: LictorPodsSilent
         expr: max by (lictor_datacenter) (consul_members_silent{lictor_datacenter="$datacenter"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Some pods of $datacenter reach no server, and get no updates."
-          runbook: docs/how-to/kubernetes/runbook.md#lictorpodssilent
+          runbook: docs/reference/runbook.md#lictorpodssilent
       - alert: LictorMassSilence
         expr: max by (lictor_datacenter) (consul_members_mass_silence{lictor_datacenter="$datacenter"}) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "Many pods of $datacenter reach no server, so silence fails none."
-          runbook: docs/how-to/kubernetes/runbook.md#lictormasssilence
+          runbook: docs/reference/runbook.md#lictormasssilence
       - alert: LictorRequestsOverLimit
         expr: >-
           sum by (lictor_datacenter, limit_type)
@@ -151,7 +151,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Requests to the servers of $datacenter exceed the limit {{ $labels.limit_type }}."
-          runbook: docs/how-to/kubernetes/runbook.md#lictorrequestsoverlimit
+          runbook: docs/reference/runbook.md#lictorrequestsoverlimit
   - name: lictor-certificates
     rules:
       # rules.rs lowers the threshold, 30 days, for a short spec.tls.lifetime.
@@ -161,7 +161,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A server of $datacenter has a certificate whose renewal is overdue.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorservercertificateexpiring
+          runbook: docs/reference/runbook.md#lictorservercertificateexpiring
       - alert: LictorServerCAExpiring
         expr: >-
           min by (lictor_datacenter)
@@ -171,7 +171,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The server CA of $datacenter expires within 30 days.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorservercaexpiring
+          runbook: docs/reference/runbook.md#lictorservercaexpiring
       - alert: LictorMeshCAExpiring
         expr: >-
           min by (lictor_datacenter) (consul_mesh_active_root_ca_expiry{lictor_datacenter="$datacenter"}) < 30 * 86400
@@ -179,7 +179,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The mesh root CA of $datacenter expires within 30 days.
-          runbook: docs/how-to/kubernetes/runbook.md#lictormeshcaexpiring
+          runbook: docs/reference/runbook.md#lictormeshcaexpiring
       - alert: LictorMeshIssuerWaiting
         expr: >-
           max by (lictor_datacenter) (consul_mesh_issuer_waiting{lictor_datacenter="$datacenter"}) > 0
@@ -187,7 +187,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The mesh CA of $datacenter awaits its outside issuer.
-          runbook: docs/how-to/kubernetes/runbook.md#lictormeshissuerwaiting
+          runbook: docs/reference/runbook.md#lictormeshissuerwaiting
       - alert: LictorWebhookCertificateExpiring
         expr: >-
           min by (lictor_datacenter)
@@ -197,7 +197,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The certificate of the operator's webhook expires within 14 days.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorwebhookcertificateexpiring
+          runbook: docs/reference/runbook.md#lictorwebhookcertificateexpiring
   - name: lictor-operator
     rules:
       - alert: LictorOperatorDown
@@ -206,14 +206,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: No operator replica reconciles $datacenter.
-          runbook: docs/how-to/kubernetes/runbook.md#lictoroperatordown
+          runbook: docs/reference/runbook.md#lictoroperatordown
       - alert: LictorWebhookDown
         expr: absent(lictor_operator_webhook_listening{lictor_datacenter="$datacenter"} == 1)
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: No operator replica serves the webhook; meshed pods cannot be created.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorwebhookdown
+          runbook: docs/reference/runbook.md#lictorwebhookdown
       - alert: LictorReconcileFailing
         expr: >-
           max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
@@ -224,7 +224,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The operator cannot apply the spec of $datacenter.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorreconcilefailing
+          runbook: docs/reference/runbook.md#lictorreconcilefailing
       - alert: LictorRolloutHalted
         expr: >-
           max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
@@ -233,7 +233,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The rolling update of $datacenter halted on a server that does not start.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorrollouthalted
+          runbook: docs/reference/runbook.md#lictorrollouthalted
       - alert: LictorBackupStale
         expr: >-
           max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
@@ -242,14 +242,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The latest backup of $datacenter failed or is overdue.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorbackupstale
+          runbook: docs/reference/runbook.md#lictorbackupstale
       - alert: LictorGhostInstances
         expr: max by (lictor_datacenter) (lictor_operator_datacenter_ghost_nodes{lictor_datacenter="$datacenter"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The catalog of $datacenter lists pods that no longer exist.
-          runbook: docs/how-to/kubernetes/runbook.md#lictorghostinstances
+          runbook: docs/reference/runbook.md#lictorghostinstances
   - name: lictor-mesh
     rules:
       - alert: LictorGatewayDown
@@ -260,7 +260,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No pod of the gateway {{ $labels.namespace }}/{{ $labels.gateway }} responds."
-          runbook: docs/how-to/kubernetes/runbook.md#lictorgatewaydown
+          runbook: docs/reference/runbook.md#lictorgatewaydown
       - alert: LictorMeshErrors
         expr: >-
           sum by (lictor_datacenter, peer) (rate(lictor_sidecar_requests_total{lictor_datacenter="$datacenter",
@@ -271,7 +271,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than 5 % of the HTTP requests to {{ $labels.peer }} fail."
-          runbook: docs/how-to/kubernetes/runbook.md#lictormesherrors
+          runbook: docs/reference/runbook.md#lictormesherrors
       - alert: LictorMeshConnectionsFailing
         expr: >-
           sum by (lictor_datacenter, namespace, direction, outcome)
@@ -281,11 +281,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.direction }} connections in {{ $labels.namespace }} fail: {{ $labels.outcome }}."
-          runbook: docs/how-to/kubernetes/runbook.md#lictormeshconnectionsfailing
+          runbook: docs/reference/runbook.md#lictormeshconnectionsfailing
       - alert: LictorSidecarStarved
         expr: rate(lictor_sidecar_cpu_wait_seconds_total{lictor_datacenter="$datacenter"}[5m]) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The sidecar of {{ $labels.namespace }}/{{ $labels.pod }} waits for a core most of the time."
-          runbook: docs/how-to/kubernetes/runbook.md#lictorsidecarstarved
+          runbook: docs/reference/runbook.md#lictorsidecarstarved

@@ -7,7 +7,7 @@ use super::cluster::{CORE, TestCluster};
 
 const PROMETHEUS: &str = "/apis/monitoring.coreos.com/v1/namespaces/consul";
 const PLURALS: [&str; 3] = ["servicemonitors", "podmonitors", "prometheusrules"];
-const RUNBOOK: &str = include_str!("../../../../../docs/how-to/kubernetes/runbook.md");
+const RUNBOOK: &str = include_str!("../../../../../docs/reference/runbook.md");
 
 fn define(cluster: &TestCluster, plurals: &[&str]) {
     for plural in plurals {
@@ -173,7 +173,7 @@ async fn alerts_select_this_datacenter_and_have_a_runbook_entry() {
         let (name, query) = (alert["alert"].as_str().expect("a name"), alert["expr"].as_str().expect("a query"));
         assert_eq!(query.matches('{').count(), query.matches(r#"{lictor_datacenter="consul/dc1""#).count(), "{query}");
         assert!(RUNBOOK.contains(&format!("\n## {name}\n")), "the runbook lacks {name}");
-        let link = format!("docs/how-to/kubernetes/runbook.md#{}", name.to_lowercase());
+        let link = format!("docs/reference/runbook.md#{}", name.to_lowercase());
         assert_eq!(alert["annotations"]["runbook"], link);
         assert_eq!(name == "LictorServerCertificateExpiring", query.ends_with("< 72000"), "{query}");
     }
