@@ -179,7 +179,11 @@ impl RaftOperations {
             let why = "cannot report membership: this server has no contact with a leader";
             return Err(ApiError::new(ErrorKind::Unavailable, why));
         }
-        if self.raft_member(|member| member.id == id).is_some() {
+
+        // The only voter may be an old copy, whose learners have since become voters. It vouches only for a server
+        // that follows it. Any other one compares their logs before it joins, and forwards no request here.
+        let is_only_voter = self.consensus.is_leader() && self.consensus.membership().voters.len() == 1;
+        if self.raft_member(|member| member.id == id).is_some() && (!is_only_voter || self.responds(id)) {
             return Ok(Report::Standing(PeerStatus::Member));
         }
 

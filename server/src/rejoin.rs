@@ -72,6 +72,7 @@ pub(crate) async fn watch(
         tokio::time::sleep(LEADER_SILENT_AFTER).await;
 
         if watcher.datacenter.cluster.is_led() {
+            watcher.datacenter.consensus.set_verified_peers(&[]);
             watcher.report_other_clusters().await;
             continue;
         }
@@ -174,15 +175,20 @@ impl Watcher {
     async fn find_the_leader(&mut self, peers: &[Peer]) {
         let with_status = |status| peers.iter().filter(move |peer| peer.status == Some(status));
 
-        if let Some(peer) = with_status(PeerStatus::Member).next() {
-            return self.join_at(peer).await;
-        }
-
+        let mut verified: Vec<&Peer> = with_status(PeerStatus::Member).collect();
         for peer in with_status(PeerStatus::Stranger) {
             if self.has_reached_our_log(&peer.address).await {
-                tracing::info!(address = peer.address, "this server is no longer in the Raft configuration; rejoining");
-                return self.join_at(peer).await;
+                verified.push(peer);
             }
+        }
+        let ids = Vec::from_iter(verified.iter().filter_map(|peer| peer.probe.server.id.parse().ok()));
+        self.datacenter.consensus.set_verified_peers(&ids);
+
+        if let Some(peer) = verified.first() {
+            if peer.status == Some(PeerStatus::Stranger) {
+                tracing::info!(address = peer.address, "this server is no longer in the Raft configuration; rejoining");
+            }
+            return self.join_at(peer).await;
         }
 
         let members = self.datacenter.cluster.servers();

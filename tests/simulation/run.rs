@@ -247,16 +247,30 @@ async fn start_servers(servers: &Servers, bias: Bias) -> Result<(), String> {
     if bias == Bias::Strangers {
         servers.start_as(0, Launch::ALONE).await?;
         writable_at(servers, &[0], RECOVERY).await?;
-        servers.take_first_copy();
+        servers.take_founder_copy();
     }
 
     for server in 0..SERVERS {
         servers.start(server).await?;
     }
 
-    // Servers that join are learners at first, and the first fault would take away the only voter.
+    if bias != Bias::Strangers {
+        return Ok(());
+    }
+
+    // Servers that join are learners at first.
+    let has_learners = || servers.membership(0).is_some_and(|members| !members.learners.is_empty());
+    if !within(RECOVERY, has_learners).await {
+        return Err(format!("no server joins within {RECOVERY:?}"));
+    }
+    writable_at(servers, &[0], RECOVERY).await?;
+    if servers.membership(0).is_some_and(|members| members.voters.len() == 1) {
+        servers.take_founder_copy();
+    }
+
+    // The first fault would take away the only voter.
     let all_vote = || servers.membership(0).is_some_and(|members| members.voters.len() == SERVERS && !members.changing);
-    if bias == Bias::Strangers && !within(RECOVERY, all_vote).await {
+    if !within(RECOVERY, all_vote).await {
         return Err(format!("the servers that joined do not vote within {RECOVERY:?}"));
     }
     Ok(())

@@ -136,8 +136,8 @@ pub(crate) struct ServerHandle {
 pub(crate) struct Servers {
     datacenter: &'static str,
     machines: Arc<Mutex<Vec<Machine>>>,
-    /// The disk of server 0 from the time when it was the only voter, if it ever was.
-    first_copy: Arc<Mutex<Option<MemoryFs>>>,
+    /// The disk of server 0 at times when it was the only voter, oldest first.
+    founder_copies: Arc<Mutex<Vec<MemoryFs>>>,
     network: Network,
     shape: Shape,
     rng: SeededRng,
@@ -157,7 +157,7 @@ impl Servers {
         Self {
             datacenter: "dc1",
             machines: Arc::new(Mutex::new(machines)),
-            first_copy: Arc::default(),
+            founder_copies: Arc::default(),
             network,
             shape,
             seal: Arc::new(SealKey::generate(&rng).expect("any bytes are a key")),
@@ -391,12 +391,12 @@ impl Servers {
     }
 
     /// Backs up server 0, which must be the only voter.
-    pub(crate) fn take_first_copy(&self) {
-        *self.first_copy.lock() = Some(self.back_up(0));
+    pub(crate) fn take_founder_copy(&self) {
+        self.founder_copies.lock().push(self.back_up(0));
     }
 
-    pub(crate) fn first_copy(&self) -> Option<MemoryFs> {
-        self.first_copy.lock().as_ref().map(MemoryFs::copy)
+    pub(crate) fn founder_copy(&self, number: usize) -> Option<MemoryFs> {
+        self.founder_copies.lock().get(number).map(MemoryFs::copy)
     }
 
     /// Replaces a stopped machine's disk with an earlier copy.

@@ -4,6 +4,12 @@
 //! - A missing cluster ID never counts as a matching one. Only the sender's ID in this server's membership stands in
 //!   for it, as it must for the servers of a new cluster, whose first leader creates the ID.
 //! - A server without a log takes the cluster ID of the first server that sends it one, before it handles the request.
+//! - A server that is its own only voter leads without an election, so Raft does not vouch for its log. A server that
+//!   knows of other voters follows it only after comparing their logs, and it follows no server.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
 
 use super::data_directory::DataDirectory;
 use super::types::{RaftMembership, ServerId};
@@ -32,12 +38,35 @@ impl Listing {
             Self::Member
         } else if membership.nodes().next().is_none() {
             Self::Empty
-        } else if membership.voter_ids().all(|voter| voter == own) {
+        } else if has_no_voter_but(membership, own) {
             Self::UnlistedByTheOnlyVoter
         } else {
             Self::Unlisted
         }
     }
+}
+
+/// The servers that have contacted this one as only voters against its membership, and whether each was verified.
+#[derive(Default)]
+pub(super) struct OnlyVoters(Mutex<BTreeMap<ServerId, bool>>);
+
+impl OnlyVoters {
+    /// Records the contact, and returns whether `sender` has been verified.
+    pub(super) fn admit(&self, sender: ServerId) -> bool {
+        *self.0.lock().entry(sender).or_default()
+    }
+
+    /// A server is never verified ahead of its contact, because an old copy with its ID may replace it meanwhile.
+    pub(super) fn set_verified(&self, servers: &[ServerId]) {
+        self.0.lock().retain(|server, is_verified| {
+            *is_verified = servers.contains(server);
+            *is_verified
+        });
+    }
+}
+
+pub(super) fn has_no_voter_but(membership: &RaftMembership, server: ServerId) -> bool {
+    membership.voter_ids().all(|voter| voter == server)
 }
 
 /// Returns the reason if the request of `sender` must be rejected.

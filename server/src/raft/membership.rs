@@ -95,6 +95,11 @@ impl Consensus {
         self.inner.metrics.borrow_watched().membership_config.log_id().is_some_and(|log_id| log_id.index() == 0)
     }
 
+    /// Replaces the servers whose logs are known to continue this server's. It follows them even as only voters.
+    pub(crate) fn set_verified_peers(&self, peers: &[ServerId]) {
+        self.inner.service.only_voters.set_verified(peers);
+    }
+
     /// Records a server's self-reported address, which is dialed when its Raft address fails.
     pub fn told(&self, id: ServerId, address: &str) {
         self.inner.links.address_overrides.report(id, address);

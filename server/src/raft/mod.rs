@@ -168,6 +168,8 @@ impl Consensus {
         let built = threads
             .run(async move { Raft::build(id, config, dialler, store, applier).await.inspect(|raft| raft.run()) });
         let raft = built.await.map_err(StartError::Thread)?.map_err(|error| StartError::Raft(error.to_string()))?;
+        links.metrics.get_or_init(|| raft.metrics());
+
         // Before the restart, this server may have granted a lease that is still running. It does not vote until that
         // lease has certainly expired, and the election timeout is longer still.
         let wait = if voted_before { settings.lease() } else { Duration::ZERO };
@@ -196,6 +198,7 @@ impl Consensus {
             links: links.clone(),
             heartbeat: settings.heartbeat(),
             reverted,
+            only_voters: kinship::OnlyVoters::default(),
             votes_from: Instant::now() + wait,
             next_incoming: AtomicU64::new(0),
         });

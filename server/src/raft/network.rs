@@ -13,15 +13,15 @@ mod followers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{SinkExt, Stream, StreamExt};
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::{ALPN_RAFT, SharedTransport};
-use openraft::LinearizerOption;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -29,7 +29,8 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::type_config::alias::SnapshotOf;
+use openraft::type_config::alias::{SnapshotOf, WatchReceiverOf};
+use openraft::{LinearizerOption, RaftMetrics};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -40,6 +41,7 @@ use super::address_overrides::AddressOverrides;
 use super::codec;
 use super::contact::Contact;
 use super::data_directory::DataDirectory;
+use super::kinship;
 use super::snapshot::SnapshotFile;
 use super::threads::spawn_on;
 use super::timeouts::Timeouts;
@@ -155,6 +157,8 @@ pub(super) struct Links {
     tasks: Tasks,
     /// Raft's runtime. It owns every stream, because one that a reader dialed may carry heartbeats later.
     runtime: Handle,
+    /// Set once Raft runs.
+    pub(super) metrics: OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>,
     pub(super) timeouts: Arc<Timeouts>,
     pub(super) contact: Contact,
     pub(super) followers: Followers,
@@ -185,6 +189,7 @@ impl Links {
             transport,
             tasks,
             runtime,
+            metrics: OnceLock::new(),
             timeouts,
             contact: Contact::new(),
             followers: Followers::default(),
@@ -313,11 +318,19 @@ impl Links {
             from: self.own.0.into(),
             to: target.0.into(),
             cluster: self.directory.cluster_id(),
+            is_only_voter: Some(self.is_only_voter()),
         };
         connection.send(&hello).await?;
         // The peer replies to a hello only to reject it.
         connection.owed.clear();
         Ok(connection)
+    }
+
+    /// True while the membership is unknown too, which costs at most a second dial.
+    fn is_only_voter(&self) -> bool {
+        self.metrics.get().is_none_or(|metrics| {
+            kinship::has_no_voter_but(metrics.borrow_watched().membership_config.membership(), self.own)
+        })
     }
 
     /// Requests the read index from `leader`.

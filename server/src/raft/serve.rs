@@ -20,7 +20,7 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::codec;
 use super::data_directory::DataDirectory;
-use super::kinship::{self, Listing, Sender};
+use super::kinship::{self, Listing, OnlyVoters, Sender};
 use super::log::{Extent, Log};
 use super::network::Links;
 use super::settings::Drive;
@@ -65,6 +65,7 @@ pub(super) struct Service {
     pub heartbeat: Duration,
     /// Set once a leader has shown that this server lost acknowledged entries. It then handles no more requests.
     pub reverted: watch::Sender<Option<Reverted>>,
+    pub only_voters: OnlyVoters,
     /// No vote is granted before this time, because a lease granted before the restart may still be running.
     pub votes_from: Instant,
     pub next_incoming: AtomicU64,
@@ -134,7 +135,7 @@ impl Service {
 
     fn greet(&self, frame: &[u8]) -> Result<Sender, String> {
         let hello = codec::decode::<Request<'_>>("hello", frame).map_err(|error| error.to_string())?;
-        let Request::Hello { version, from, to, cluster } = hello else {
+        let Request::Hello { version, from, to, cluster, is_only_voter } = hello else {
             return Err("the first message is not a hello".to_owned());
         };
         let (from, to, own) = (ServerId(from.into()), ServerId(to.into()), self.directory.server_id());
@@ -150,7 +151,31 @@ impl Service {
 
         let sender = Sender { id: from, cluster_id: cluster };
         self.check_kinship(&sender)?;
+        if is_only_voter == Some(true) {
+            self.check_only_voter(from)?;
+        }
         Ok(sender)
+    }
+
+    /// Either this server has missed the removal of the other voters, or `sender` runs from an old copy of its data
+    /// directory, and would overwrite committed entries.
+    fn check_only_voter(&self, sender: ServerId) -> Result<(), String> {
+        let is_agreed = kinship::has_no_voter_but(self.metrics.borrow_watched().membership_config.membership(), sender);
+        if is_agreed || self.only_voters.admit(sender) {
+            return Ok(());
+        }
+
+        Err(format!(
+            "{sender} leads as the only voter, but this server knows of other voters: if {sender} runs from an old \
+             copy of its data directory, restart it with an empty one and with retry_join"
+        ))
+    }
+
+    fn is_only_voter(&self) -> bool {
+        let metrics = self.metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+
+        membership.voter_ids().next().is_some() && kinship::has_no_voter_but(membership, self.directory.server_id())
     }
 
     fn check_kinship(&self, sender: &Sender) -> Result<(), String> {
@@ -171,6 +196,14 @@ impl Service {
         if let Some(reverted) = &*self.reverted.borrow() {
             return Err(ServeError::Refused(reverted.why.clone()));
         }
+
+        // Another server can lead only if this one runs from an old copy, and has committed other entries since.
+        if !matches!(request, Request::ReadIndex | Request::TransferLeader { .. }) && self.is_only_voter() {
+            let why = "it is the only voter in its own log: if it runs from an old copy of its data directory, restart \
+                       it with an empty one and with retry_join";
+            return Ok(async move { failed(why) }.boxed());
+        }
+
         let service = self.clone();
         Ok(match request {
             Request::Hello { .. } => return Err(ServeError::Protocol("duplicate hello".to_owned())),

@@ -48,6 +48,9 @@ pub(super) enum Request<'b> {
         to: ByteArray<16>,
         #[n(3)]
         cluster: Option<String>,
+        /// Whether the sender's membership has no other voter. Releases before 0.7.0 neither send nor read it.
+        #[n(4)]
+        is_only_voter: Option<bool>,
     },
     #[n(1)]
     Append {

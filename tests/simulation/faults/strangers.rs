@@ -25,6 +25,8 @@ enum Data {
     Foreign,
     /// The first server's own data, from the time when it was the only voter.
     FirstCopy,
+    /// The same from a little later, when the others were its learners. It goes on replicating to them.
+    CopyWithLearners,
 }
 
 impl Nemesis {
@@ -36,7 +38,7 @@ impl Nemesis {
 
         let data = self.draw_data();
         let server = match data {
-            Data::FirstCopy => 0,
+            Data::FirstCopy | Data::CopyWithLearners => 0,
             // The others go on forwarding writes to the address of a leader.
             _ if self.rng.below(3) > 0 => self.leader(),
             _ => self.any(),
@@ -72,10 +74,11 @@ impl Nemesis {
     }
 
     fn draw_data(&self) -> Data {
-        match self.rng.below(5) {
+        match self.rng.below(6) {
             0 => Data::EmptyWithNodeId,
             1 => Data::Foreign,
-            2 if self.servers.first_copy().is_some() => Data::FirstCopy,
+            2 if self.servers.founder_copy(0).is_some() => Data::FirstCopy,
+            3 if self.servers.founder_copy(1).is_some() => Data::CopyWithLearners,
             _ => Data::Empty,
         }
     }
@@ -91,9 +94,10 @@ impl Nemesis {
             Data::EmptyWithNodeId => launch = Launch { node_id: member_id.parse().ok(), ..Launch::ALONE },
             Data::Foreign => self.run_alone(strangers, server).await,
             Data::FirstCopy => {
-                strangers.restore(server, self.servers.first_copy().expect("it was drawn"));
+                strangers.restore(server, self.servers.founder_copy(0).expect("it was drawn"));
                 self.run_alone(strangers, server).await;
             }
+            Data::CopyWithLearners => strangers.restore(server, self.servers.founder_copy(1).expect("it was drawn")),
         }
 
         if self.talk {

@@ -445,7 +445,8 @@ async fn only_servers_addressing_this_server_are_served() {
 /// Sends a hello and returns the server's result.
 async fn greet(node: &Node, to: ServerId, version: u32, cluster: Option<&str>) -> Result<(), ServeError> {
     let (near, far) = tokio::io::duplex(1024);
-    let hello = Request::Hello { version, from: [5; 16].into(), to: to.0.into(), cluster: cluster.map(str::to_owned) };
+    let cluster = cluster.map(str::to_owned);
+    let hello = Request::Hello { version, from: [5; 16].into(), to: to.0.into(), cluster, is_only_voter: None };
     let mut sink = FramedWrite::new(near, wire::framing());
     sink.send(Bytes::from(codec::encode(&hello))).await.unwrap();
     drop(sink);
