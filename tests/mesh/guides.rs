@@ -117,6 +117,8 @@ fn traffic_and_tap() {
 
     for page in ["manual/traffic.md", "reference/tasks/tap.md"] {
         let mut guide = open(page, &dev);
+        // The plugin prints the same tables, but needs a cluster.
+        guide.replace("$ kubectl lictor ", "$ lictor ");
         guide.ignore_numbers();
         guide.follow_steps();
     }

@@ -5,6 +5,7 @@ mod docs;
 mod features;
 mod imports;
 mod manifests;
+mod manual;
 mod metrics;
 mod public_api;
 mod source;
