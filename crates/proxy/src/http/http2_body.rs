@@ -110,6 +110,11 @@ impl Http2Body {
         self
     }
 
+    /// Another handle of the body, for a reader that takes over from this one.
+    pub(super) fn successor(&self) -> Self {
+        Self { queue: Arc::clone(&self.queue), remaining: self.remaining, hides_end: self.hides_end }
+    }
+
     /// Whether the stream has ended and all its data has been taken. Trailers may remain.
     pub(super) fn is_drained(&self) -> bool {
         let queue = self.queue.lock();

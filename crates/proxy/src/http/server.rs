@@ -1,5 +1,6 @@
 //! Serves the requests of one accepted connection, in HTTP/1.1 or HTTP/2.
 
+mod abandoned;
 mod downstream;
 mod http1;
 mod http2;

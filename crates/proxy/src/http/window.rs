@@ -31,7 +31,7 @@ pub(super) use reminder::Reminder;
 pub(super) use rewriter::Rewriter;
 
 /// The window with which a stream starts: the default of HTTP/2.
-const INITIAL: usize = 65_535;
+pub(super) const INITIAL: usize = 65_535;
 /// The widest window on a short link.
 const SHORT_LINK_MAX: usize = 256 * 1024;
 const WIDEST: usize = 32 * 1024 * 1024;
@@ -127,6 +127,12 @@ impl Windows {
     /// The round trip, if the link is long enough to need more than [`SHORT_LINK_MAX`].
     fn long_round_trip(&self) -> Option<Duration> {
         self.round_trip.get().copied().filter(|round_trip| !self.is_local && *round_trip >= LONG_ROUND_TRIP)
+    }
+
+    /// The window that recent bodies suggest for a large one.
+    fn expected_window(&self) -> usize {
+        let expected = self.expected.load(Ordering::Relaxed);
+        if expected > INITIAL { expected.next_power_of_two() } else { INITIAL }
     }
 
     /// Records the window that a finished body has needed.

@@ -18,6 +18,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::CONTENT_LENGTH;
 use tokio::time::timeout;
 
+use super::abandoned::Sink;
 use super::downstream::Downstream;
 use super::protocol_errors::ProtocolErrors;
 use super::pseudo_headers::PseudoHeaders;
@@ -45,6 +46,7 @@ pub(crate) struct Reader {
     body: Http2Body,
     /// An upload may outlive its response, and its connection is not idle meanwhile.
     _open: Option<Arc<OpenStream>>,
+    sink: Option<Sink>,
 }
 
 /// A response in progress.
@@ -139,7 +141,8 @@ impl Server {
         } else {
             let credit = Credit::open(arrivals.windows(), stream.stream_id().into());
             let body = Http2Body::new(stream, credit, &head.headers, None, arrivals).discarding_on_reset();
-            Incoming::Http2(Reader { body, _open: open.clone() })
+            let sink = Sink::for_body(&body, &self.tasks);
+            Incoming::Http2(Reader { body, _open: open.clone(), sink })
         };
         let responding = Arc::clone(&self.handler).handle(head.into(), body, Arc::clone(&self.client));
         let mut reply = Reply { sender, client: Arc::clone(&self.client), open };
@@ -239,6 +242,14 @@ impl Reply {
         match &self.client.limits.timeouts {
             Some(timeouts) => Box::pin(timeout(timeouts.stall, opening)).await.map_err(|_| Reason::CANCEL)?,
             None => opening.await,
+        }
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        if let Some(sink) = self.sink.take() {
+            sink.take_over(&self.body);
         }
     }
 }

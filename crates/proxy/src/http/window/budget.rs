@@ -23,6 +23,8 @@ pub(in crate::http) struct Budget {
     streams: AtomicUsize,
     /// The bodies that have yielded more than a few small frames.
     bulk_bodies: AtomicUsize,
+    /// The credit that streams have got before they showed that they need it. Unlike a promise, it does not expire.
+    advanced: AtomicUsize,
     /// The window of every stream, or 0 if windows adapt.
     fixed: AtomicUsize,
     began: Instant,
@@ -43,6 +45,7 @@ impl Default for Budget {
             unread: AtomicUsize::new(0),
             streams: AtomicUsize::new(0),
             bulk_bodies: AtomicUsize::new(0),
+            advanced: AtomicUsize::new(0),
             fixed: AtomicUsize::new(0),
             began: Instant::now(),
             promised: Mutex::default(),
@@ -104,6 +107,21 @@ impl Budget {
         self.bulk_bodies.fetch_sub(1, Ordering::Relaxed);
     }
 
+    /// Returns how much of the `desired` credit a new stream gets in advance. It may be a watch that stays idle for hours
+    /// and then uses all of it, so all advances together stay within half of the budget.
+    pub(super) fn advance(&self, desired: usize) -> usize {
+        let share = |advanced: usize| desired.min((total() / 2).saturating_sub(advanced) / 2);
+        let add = |advanced: usize| Some(advanced + share(advanced));
+
+        self.advanced.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_or(0, share)
+    }
+
+    pub(super) fn repay(&self, advance: usize) {
+        if advance > 0 {
+            self.advanced.fetch_sub(advance, Ordering::Relaxed);
+        }
+    }
+
     /// Returns how much of the `desired` window a stream may have, and renews its `promise`. The peer already has
     /// `credit` on that stream.
     pub(super) fn allow(&self, desired: usize, credit: usize, promise: &mut Promise) -> usize {
@@ -143,7 +161,10 @@ impl Budget {
 
 /// The connection window of a gateway's client with up to `streams`. It bounds what expired promises add up to.
 pub(in crate::http) fn edge_window(streams: u32) -> u32 {
-    total() as u32 + streams * INITIAL as u32
+    // Unread streams must not use up the connection's window, whatever window the user has given each.
+    let stream_window = Budget::of_process().fixed_window().unwrap_or(INITIAL);
+
+    (total() + streams as usize * stream_window).min(i32::MAX as usize) as u32
 }
 
 /// The unread data and the promises from which no window widens.
@@ -194,6 +215,15 @@ mod tests {
 
         assert_eq!(windows[0], 2 * MIB);
         assert!(windows.iter().sum::<usize>() <= 500 * INITIAL + 8 * MIB);
+    }
+
+    #[tokio::test]
+    async fn connection_window_of_a_gateway_covers_fixed_stream_windows() {
+        Budget::of_process().fix_windows(Some(1024));
+        assert!(edge_window(100) as usize > 100 * MIB);
+
+        Budget::of_process().fix_windows(Some(32 * 1024));
+        assert_eq!(edge_window(100), i32::MAX as u32);
     }
 
     #[tokio::test(start_paused = true)]

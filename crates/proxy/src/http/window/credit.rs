@@ -39,6 +39,8 @@ pub(in crate::http) struct Credit {
     taken: usize,
     since: Option<Instant>,
     promise: Promise,
+    /// The part of the first window that the stream has not shown to need yet.
+    advance: usize,
     has_granted: bool,
     is_closed: bool,
 }
@@ -49,13 +51,15 @@ impl Credit {
         windows.budget.open_stream();
 
         let fixed = windows.budget.fixed_window();
-        let expected = windows.expected.load(Ordering::Relaxed);
-        let adapted = if expected > INITIAL { expected.next_power_of_two() } else { INITIAL };
+        let advance = match windows.expected_window() - INITIAL {
+            desired @ 1.. if fixed.is_none() => windows.budget.advance(desired),
+            _ => 0,
+        };
 
         let mut credit = Self {
             windows: Arc::clone(windows),
             stream,
-            window: fixed.unwrap_or(adapted),
+            window: fixed.unwrap_or(INITIAL + advance),
             is_fixed: fixed.is_some(),
             remaining: INITIAL,
             unread: 0,
@@ -65,6 +69,7 @@ impl Credit {
             taken: 0,
             since: None,
             promise: Promise::default(),
+            advance,
             has_granted: false,
             is_closed: false,
         };
@@ -115,6 +120,7 @@ impl Credit {
             self.report_stop();
         }
         self.windows.budget.close_stream();
+        self.windows.budget.repay(std::mem::take(&mut self.advance));
         self.windows.budget.withdraw(&mut self.promise);
         self.windows.expect(self.received.min(self.window.max(SHORT_LINK_MAX)));
     }
@@ -130,7 +136,13 @@ impl Credit {
             _ if elapsed < LIMITED_TIME => SHORT_LINK_MAX,
             _ => INITIAL,
         };
-        self.window = (self.window * GROWTH).min(widest).max(self.window);
+        if widest > INITIAL {
+            self.windows.budget.repay(std::mem::take(&mut self.advance));
+        }
+
+        // A stream that got little in advance catches up in one step.
+        let desired = (self.window * GROWTH).max(self.windows.expected_window());
+        self.window = desired.min(widest).max(self.window);
 
         self.since = Some(now);
         self.taken = 0;
@@ -262,6 +274,24 @@ mod tests {
         }
         assert_eq!(Credit::open(&windows, 201).remaining, INITIAL);
         assert!(windows.updates.lock().is_empty(), "closed streams get no update");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_streams_after_a_large_body_get_little_credit_and_slow_no_other() {
+        let windows = connect(false).await;
+        transfer(&mut Credit::open(&windows, 1), 8, usize::MAX).await;
+
+        let mut watches = Vec::new();
+        for stream in 2..50 {
+            watches.push(Credit::open(&windows, 2 * stream + 1));
+            advance(Duration::from_secs(1)).await;
+        }
+        let credit: usize = watches.iter().map(|watch| watch.remaining - INITIAL).sum();
+        assert!(credit <= 16 * MIB, "{credit}");
+
+        assert!(transfer(&mut Credit::open(&windows, 101), 3, usize::MAX).await >= 4 * MIB);
+        drop(watches);
+        assert!(Credit::open(&windows, 103).remaining > SHORT_LINK_MAX / 2, "closed streams have repaid their advance");
     }
 
     #[tokio::test(start_paused = true)]

@@ -209,3 +209,27 @@ async fn stream_goes_on_beside_unread_ones_that_fill_the_budget() {
         }
     }
 }
+
+/// httpx reads no response before it has sent its body.
+#[tokio::test]
+async fn upload_of_a_known_length_gets_credit_after_an_early_response() {
+    const SIZE: usize = 1 << 20;
+    let mesh = Mesh::start(Protocol::Http2, 1).await;
+    let request = hyper::Request::post("http://web/").header("content-length", SIZE).body(()).unwrap();
+    let (response, mut upload) = connect(&mesh).await.send_request(request, false).unwrap();
+
+    let mut application = Application::accept(&mesh).await;
+    let (received, mut reply) = application.next().await;
+    reply.send_response(hyper::Response::builder().status(413).body(()).unwrap(), true).unwrap();
+    drop((received, reply));
+    assert_eq!(soon(response).await.unwrap().status(), 413);
+
+    let mut sent = 0;
+    while sent < SIZE {
+        upload.reserve_capacity(SIZE - sent);
+        let credit = soon(std::future::poll_fn(|cx| upload.poll_capacity(cx))).await;
+        let credit = credit.expect("the stream is open").expect("the stream is not reset");
+        sent += credit;
+        upload.send_data(vec![0; credit].into(), sent == SIZE).unwrap();
+    }
+}
