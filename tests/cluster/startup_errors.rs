@@ -245,8 +245,8 @@ async fn server_never_joins_another_cluster_with_existing_data() {
     let mut leads = server(home, "alone", &alone, &join(&[&b]));
     leads.start();
     for agent in [&mut stray, &mut leads] {
-        let text = eventually_logged(agent, "belongs to the cluster").await;
-        assert!(text.contains(&format!("but the server at {b}:8300 belongs to the cluster")), "{text}");
+        // Gossip shows each of the two to the other as well, which it may report first.
+        let text = eventually_logged(agent, &format!("but the server at {b}:8300 belongs to the cluster")).await;
         assert!(text.contains("correct retry_join, or restart the server that is in the wrong cluster"), "{text}");
         assert_eq!(agent.ended(), None, "{text}");
     }

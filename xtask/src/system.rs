@@ -115,9 +115,9 @@ pub(crate) fn traffic(context: &Context) -> Result<Outcome> {
 
     let tests = libtest::list(&mut system_test(context, "traffic")?)?;
     // The soak, the twins and the balancer's servers need most of a core, and the failover test starts several clusters.
-    let (alone, concurrent): (Vec<_>, Vec<_>) = tests
-        .into_iter()
-        .partition(|name| ["balancer::", "soak::", "twin::", "failover::"].iter().any(|prefix| name.starts_with(prefix)));
+    let (alone, concurrent): (Vec<_>, Vec<_>) = tests.into_iter().partition(|name| {
+        ["balancer::", "soak::", "twin::", "failover::"].iter().any(|prefix| name.starts_with(prefix))
+    });
 
     // This level is in the waiting lane, so no other test runs now.
     let _timed = lanes::timed();
