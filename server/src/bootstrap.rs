@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::datacenter::ServerDatacenter;
 use crate::raft::InitializeError;
 use crate::raft_address;
-use crate::rejoin::server_address;
+use crate::rejoin::{operate, server_address};
 
 /// Interval between probe rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
@@ -106,7 +106,11 @@ pub async fn find_cluster(
         let found = founders(&own.server, &probes);
         probe.send_modify(|probe| probe.found.clone_from(&found));
         match decide(&own.server, &found, &probes, expect, &gossiped) {
-            Step::Join(address) => request_join(&datacenter, &address, own.server, &mut join_warnings).await,
+            Step::Join(address) => {
+                if let Some(address) = follower_of_the_majority(&datacenter, &address, &probes).await {
+                    request_join(&datacenter, &address, own.server, &mut join_warnings).await;
+                }
+            }
             Step::Initialize(servers) => {
                 tracing::info!(servers = servers.len(), "bootstrapping a new cluster");
                 match initialize(&datacenter, &servers).await {
@@ -126,6 +130,37 @@ pub async fn find_cluster(
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     probe.send_modify(|probe| probe.initialized = true);
+}
+
+/// Of the servers with the cluster ID of `first`, one that has the leader that most of them have. A server that runs from
+/// an old copy of its data directory has that ID too, and leads itself. `None` while no leader has the most.
+async fn follower_of_the_majority(
+    datacenter: &ServerDatacenter,
+    first: &str,
+    probes: &[(String, Probe)],
+) -> Option<String> {
+    let cluster = clusters(probes).into_iter().find(|addresses| addresses.iter().any(|address| *address == first))?;
+    if cluster.len() == 1 {
+        return Some(first.to_owned());
+    }
+
+    let ask = async |address: &String| match operate(&datacenter.peers, address, Operation::Status).await {
+        Ok(Report::Status(status)) => Some((address.clone(), status.leader)),
+        _ => None,
+    };
+    let leaders: Vec<_> = join_all(cluster.into_iter().map(ask)).await.into_iter().flatten().collect();
+    choose_by_leader(&leaders).cloned()
+}
+
+/// `leaders` has the address of each server, and that of its leader.
+fn choose_by_leader(leaders: &[(String, Option<String>)]) -> Option<&String> {
+    let followers = |leader: &Option<String>| leaders.iter().filter(|(_, other)| other == leader).count();
+    let led = || leaders.iter().filter(|(_, leader)| leader.is_some());
+
+    let (address, leader) = led().min_by_key(|(_, leader)| Reverse(followers(leader)))?;
+    let is_tied = led().any(|(_, other)| other != leader && followers(other) == followers(leader));
+    // The servers without a leader may be the majority, in an election.
+    (!is_tied && followers(leader) >= followers(&None)).then_some(address)
 }
 
 /// Describes what a server without a cluster is waiting for. `gossiped` holds the addresses of live servers.
@@ -298,6 +333,18 @@ mod tests {
         assert_eq!(decide(&server("a"), &three(), &probes, 3, &[]), Step::Initialize(three()));
         let probes = [probe("a", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
         assert_eq!(decide(&server("b"), &three(), &probes, 3, &[]), Step::Wait);
+    }
+
+    #[test]
+    fn server_joins_where_most_servers_have_their_leader() {
+        for (leaders, expected) in
+            [("aaa", Some("0")), ("abb", Some("1")), ("-b", Some("1")), ("a--", None), ("ab-", None), ("--", None)]
+        {
+            let named = leaders.chars().map(|leader| Some(leader.to_string()).filter(|leader| leader != "-"));
+            let servers: Vec<_> = named.enumerate().map(|(index, leader)| (index.to_string(), leader)).collect();
+
+            assert_eq!(choose_by_leader(&servers).map(String::as_str), expected, "{leaders}");
+        }
     }
 
     #[test]

@@ -247,7 +247,7 @@ pub(crate) async fn fetch_peer_status(peers: &RpcPool, address: &str, id: &str) 
     }
 }
 
-async fn operate(peers: &RpcPool, address: &str, operation: Operation) -> Result<Report, ApiError> {
+pub(crate) async fn operate(peers: &RpcPool, address: &str, operation: Operation) -> Result<Report, ApiError> {
     let request = Request::between_servers(Credential::anonymous(), RequestBody::Operate(operation));
 
     match peers.call(address, request, PROBE_TIMEOUT).await {

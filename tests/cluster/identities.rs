@@ -117,7 +117,7 @@ async fn node_id_is_unique_survives_rename_and_stays_deregistered() {
 }
 
 /// The state that `-dev` agents share, relative to the test's directory.
-const SHARED: &str = "state/lictor/loopback";
+pub(crate) const SHARED: &str = "state/lictor/loopback";
 
 /// Starts a `-dev` agent in `here` at `address` and waits until it is the leader.
 async fn leading_dev(here: &Path, address: &str) -> Agent {

@@ -1,6 +1,8 @@
-//! The first of three servers returns with an empty data directory. The other two keep their cluster and its data.
+//! The first of three servers returns with an empty data directory, or with an old copy of it. The other two keep their
+//! cluster, its data and its clients.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use lictor_tests::process::{START_LIMIT, next_address};
@@ -8,6 +10,7 @@ use lictor_tests::released::V0_6_0;
 use lictor_tests::{Agent, eventually};
 use serde_json::Value;
 
+use crate::identities::SHARED;
 use crate::{call, server, succeed};
 
 /// Timeout for a server to become a voter.
@@ -146,4 +149,104 @@ async fn emptied_server_with_the_addresses_of_the_others_joins_whatever_it_expec
         until_three_vote(&second, &first).await;
         assert_eq!(succeed(&first, "GET /v1/kv/before?raw", "").await, "1", "{expect}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_client_stays_with_the_majority() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let home = directory.path();
+    let [mut first, second, third] = three_servers(home, &[], &["-bootstrap"]).await;
+    let mut flags = Vec::from([&first, &second, &third].map(|agent| format!("-server-address={}:8300", agent.address)));
+    // As on another machine: only a client with a token file persists its certificate.
+    flags.extend([
+        format!("-data-dir={}", home.join("c1").display()),
+        format!("-login-token-file={}", home.join(SHARED).join("dc1/join.token").display()),
+        format!("-hcl=tls {{ defaults {{ ca_file = {:?} }} }}", home.join(SHARED).join("ca.crt")),
+    ]);
+    let mut client = Agent::new(home, "c1", next_address(), &flags);
+    client.start();
+    eventually("the client has logged in", START_LIMIT, || client.leader()).await;
+
+    empty(home, &mut first);
+    first.start();
+    eventually("the emptied server leads a new cluster", START_LIMIT, || first.leader()).await;
+    eventually("the majority has a leader", START_LIMIT, || read(&second, "/v1/kv/before")).await;
+
+    // The client starts at a random server.
+    for _ in 0..8 {
+        client.kill();
+        client.start();
+        eventually("the client has logged in", START_LIMIT, || client.leader()).await;
+        assert_eq!(succeed(&client, "GET /v1/kv/before?raw", "").await, "1");
+    }
+}
+
+/// The copy has the cluster's ID, and lists the other two as learners. With a voter of its own, it is no sole voter.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_copy_with_a_new_voter_changes_no_log_of_the_majority() {
+    const INSECURE: &str = "-insecure";
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let home = directory.path();
+    let (data, copy) = (home.join("s1"), home.join("copy"));
+
+    // Learners wait this long for their vote, which leaves time for the copy.
+    let slow = "-hcl=autopilot { server_stabilization_time = \"5s\" }";
+    let mut first = server(home, "s1", &next_address(), &[INSECURE, "-bootstrap", slow].map(str::to_owned));
+    first.start();
+    let join = format!("-retry-join={}", first.address);
+    let [mut second, mut third] = ["s2", "s3"].map(|name| start(home, name, &next_address(), &[INSECURE, &join]));
+    until_it_lists(&first, 3, 1).await;
+    first.pause(true);
+    assert!(Command::new("cp").arg("-a").arg(&data).arg(&copy).status().expect("cp").success());
+    first.pause(false);
+
+    until_three_vote(&second, &first).await;
+    for key in 0..50 {
+        succeed(&second, &format!("PUT /v1/kv/before/{key}"), "1").await;
+    }
+    empty(home, &mut first);
+    eventually("the majority has a leader", START_LIMIT, || read(&second, "/v1/kv/before/0")).await;
+
+    // Each start raises the copy's term, until it exceeds that of the majority.
+    std::fs::rename(&copy, &data).expect("the copy");
+    for _ in 0..3 {
+        first.start();
+        eventually("the copy leads", START_LIMIT, || first.leader()).await;
+        first.kill();
+    }
+    first.start();
+    let astray = start(home, "s4", &next_address(), &[INSECURE, &join]);
+    until_it_lists(&first, 4, 2).await;
+    succeed(&astray, "PUT /v1/kv/astray", "1").await;
+    tokio::time::sleep(LEADERLESS_FOR).await;
+
+    for agent in [&mut second, &mut third] {
+        assert_eq!(agent.ended(), None, "{} has exited", agent.name);
+        assert_eq!(succeed(agent, "GET /v1/kv/before/49?raw&consistent", "").await, "1");
+        assert_eq!(call(agent, "GET /v1/kv/astray?stale", "").await.status, 404);
+    }
+    drop(astray);
+
+    // A server that has the addresses of all three finds the majority.
+    let joins = [&first, &second, &third].map(|agent| format!("-retry-join={}", agent.address));
+    let newcomer = start(home, "s5", &next_address(), &[INSECURE, &joins[0], &joins[1], &joins[2]]);
+    eventually("the newcomer has the data", VOTE_LIMIT, || read(&newcomer, "/v1/kv/before/49")).await;
+}
+
+/// Waits until the Raft configuration of `agent` has this many servers, and among them this many voters.
+async fn until_it_lists(agent: &Agent, servers: usize, voters: usize) {
+    eventually(&format!("{servers} servers with {voters} voters"), VOTE_LIMIT, || async {
+        let raft = agent.client().get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+        let (raft, _) = raft.map_err(|error| error.to_string())?;
+
+        let listed = raft["Servers"].as_array().map_or(&[][..], Vec::as_slice);
+        let voting = listed.iter().filter(|server| server["Voter"] == true).count();
+        if (listed.len(), voting) == (servers, voters) { Ok(()) } else { Err(raft.to_string()) }
+    })
+    .await;
+}
+
+/// Succeeds if a consistent read finds the key at `path`.
+async fn read(agent: &Agent, path: &str) -> Result<(), String> {
+    agent.client().get_bytes(path, &[("consistent", "")]).await.map(drop).map_err(|error| error.to_string())
 }

@@ -84,6 +84,9 @@ enum AttemptError {
          or its pod to join that state"
     )]
     EmptyCluster,
+    /// At a start, the server has a new, empty state, and another server may have the client's own.
+    #[error("this server has started a new, empty cluster; trying the other servers first")]
+    Stranger,
     /// The issued certificate is invalid.
     #[error("the issued agent certificate is invalid: {0}")]
     Unusable(#[from] MaterialError),
@@ -183,7 +186,7 @@ impl Session {
         let mut failures = 0;
 
         loop {
-            if let Ok(logged_in) = self.try_next_server(&mut failures).await {
+            if let Ok(logged_in) = self.try_next_server(&mut failures, None).await {
                 return logged_in;
             }
         }
@@ -198,12 +201,25 @@ impl Session {
     #[doc(hidden)]
     pub async fn login_or_resume_with_token(&self) -> (KeyedChain, Credential) {
         let mut failures = 0;
+        let mut origin = self.persisted_certificate().and_then(|chain| Origin::from_certificate(&chain));
+        // The attempts since the first stranger, unless a server of the client's own cluster has responded since.
+        let mut attempts_among_strangers = 0;
 
         loop {
-            let error = match self.try_next_server(&mut failures).await {
+            let error = match self.try_next_server(&mut failures, origin.as_ref()).await {
                 Ok(LoggedIn { granted, .. }) => return (granted.chain, granted.grant.token),
                 Err(error) => error,
             };
+
+            // An emptied server accepts a used join token again. A restart joins it only if no other server responds.
+            attempts_among_strangers = match &error {
+                AttemptError::Login(LoginError::Refused { .. }) => 0,
+                AttemptError::Stranger => attempts_among_strangers + 1,
+                _ => attempts_among_strangers + usize::from(attempts_among_strangers > 0),
+            };
+            if attempts_among_strangers > (self.servers)().len() {
+                origin = None;
+            }
 
             // A single-use credential is spent after the first start.
             if error.is_final()
@@ -218,7 +234,7 @@ impl Session {
     }
 
     /// Tries the next server in round-robin order, and backs off on failure.
-    async fn try_next_server(&self, failures: &mut u32) -> Result<LoggedIn, AttemptError> {
+    async fn try_next_server(&self, failures: &mut u32, origin: Option<&Origin<'_>>) -> Result<LoggedIn, AttemptError> {
         let servers = loop {
             let servers = (self.servers)();
             if !servers.is_empty() {
@@ -228,7 +244,10 @@ impl Session {
         };
         let server = &servers[*failures as usize % servers.len()];
 
-        let result = self.attempt(server, None).await;
+        let result = match self.attempt(server, origin).await {
+            Err(AttemptError::EmptyCluster) => Err(AttemptError::Stranger),
+            result => result,
+        };
         match &result {
             Ok(LoggedIn { granted, .. }) => {
                 tracing::info!(node = %self.node, server, datacenter = granted.grant.datacenter,

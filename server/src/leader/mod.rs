@@ -90,6 +90,9 @@ async fn lead(datacenter: &Arc<ServerDatacenter>, founding: &Arc<Founding>, term
             let store = datacenter.published.load();
             datacenter.members.begin_epoch(&store, store.restored_at() != restored_at);
             datacenter.sessions.start(&store);
+            if store.restored_at() != restored_at {
+                datacenter.coordinates.end();
+            }
             restored_at = store.restored_at();
             drop(store);
 

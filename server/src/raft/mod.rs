@@ -22,6 +22,7 @@ mod disk_pacing;
 mod election;
 mod error;
 mod executor;
+mod fork;
 mod full_disk;
 mod kinship;
 mod log;
@@ -199,6 +200,7 @@ impl Consensus {
             heartbeat: settings.heartbeat(),
             reverted,
             only_voters: kinship::OnlyVoters::default(),
+            forks: fork::Forks::default(),
             votes_from: Instant::now() + wait,
             next_incoming: AtomicU64::new(0),
         });

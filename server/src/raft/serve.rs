@@ -20,6 +20,7 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::codec;
 use super::data_directory::DataDirectory;
+use super::fork::{self, Forks, Position};
 use super::kinship::{self, Listing, OnlyVoters, Sender};
 use super::log::{Extent, Log};
 use super::network::Links;
@@ -66,6 +67,7 @@ pub(super) struct Service {
     /// Set once a leader has shown that this server lost acknowledged entries. It then handles no more requests.
     pub reverted: watch::Sender<Option<Reverted>>,
     pub only_voters: OnlyVoters,
+    pub forks: Forks,
     /// No vote is granted before this time, because a lease granted before the restart may still be running.
     pub votes_from: Instant,
     pub next_incoming: AtomicU64,
@@ -178,6 +180,11 @@ impl Service {
         membership.voter_ids().next().is_some() && kinship::has_no_voter_but(membership, self.directory.server_id())
     }
 
+    fn position(&self) -> Position {
+        let metrics = self.metrics.borrow_watched();
+        Position { vote: metrics.vote, committed: metrics.local_committed }
+    }
+
     fn check_kinship(&self, sender: &Sender) -> Result<(), String> {
         let own = self.directory.server_id();
         let listing = Listing::new(self.metrics.borrow_watched().membership_config.membership(), own, sender.id);
@@ -210,6 +217,9 @@ impl Service {
             Request::Append { vote, previous, committed, entries, is_acknowledged } => {
                 let request = wire::append_request(vote, previous, committed, entries, &frame)
                     .map_err(|error| ServeError::Protocol(error.to_string()))?;
+                if self.forks.detect(&request, self.position(), &self.log, self.drive).await {
+                    return Ok(async { failed(fork::REJECTION) }.boxed());
+                }
                 if !self.admit(&request.entries, frame.len()).await {
                     return Ok(async { failed("its disk is full, or too slow to compact the log") }.boxed());
                 }
@@ -230,10 +240,14 @@ impl Service {
             Request::ReadIndex => async move { service.read_index().await }.boxed(),
             Request::SnapshotBegin { vote, length } => {
                 *receiving = None;
+                let vote = vote.into();
+                if self.forks.is_known(&vote) {
+                    return Ok(async { failed(fork::REJECTION) }.boxed());
+                }
                 let serial = self.next_incoming.fetch_add(1, Ordering::Relaxed);
                 let reply = match self.snapshots.incoming(serial) {
                     Ok(file) => {
-                        *receiving = Some(Receiving { vote: vote.into(), length, file });
+                        *receiving = Some(Receiving { vote, length, file });
                         Reply::SnapshotTaken
                     }
                     Err(error) => failed(error),

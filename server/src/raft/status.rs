@@ -263,8 +263,10 @@ pub(super) async fn watch_leader(
             changed = metrics.changed() => match changed {
                 Ok(()) => continue,
                 Err(_) => match &raft.metrics().borrow_watched().running_state {
-                    Err(openraft::errors::Fatal::Stopped) | Ok(()) => None,
+                    Err(openraft::errors::Fatal::Stopped) => None,
                     Err(error) => Some(error.to_string()),
+                    // Raft reports every other end before its task exits.
+                    Ok(()) => Some("Raft has panicked".to_owned()),
                 },
             },
         };

@@ -46,6 +46,12 @@ pub(super) struct Origin<'a> {
 }
 
 impl Origin<'_> {
+    /// The state whose CA has issued `chain`.
+    pub(super) fn from_certificate(chain: &KeyedChain) -> Option<Self> {
+        let trust_domain = peer_spiffe_id(chain.certificates()).ok()?.trust_domain().to_string();
+        Some(Self { trust_domain, cluster_id: None, joins_empty_cluster: &|| false })
+    }
+
     /// Whether `hello` comes from another cluster that has made a mesh CA of its own. A trust domain is named after the
     /// cluster that made it, so a restored state or a primary's has another cluster's.
     pub(super) fn is_replaced_by_empty_cluster(&self, hello: &LoginHello) -> bool {
