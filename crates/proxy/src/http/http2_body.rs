@@ -222,6 +222,9 @@ impl Queue {
 
         if is_small {
             self.tail.extend_from_slice(&data);
+        } else if self.credit.is_crowded() {
+            // The frame will wait, and would meanwhile keep a read buffer alive that can be twice its size.
+            self.chunks.push_back(Bytes::copy_from_slice(&data));
         } else {
             self.chunks.push_back(data);
         }

@@ -73,6 +73,11 @@ impl Budget {
         self.bulk_bodies.load(Ordering::Relaxed) * SEND_BUFFER > limit() / 16
     }
 
+    /// Whether a quarter of the budget is unread.
+    pub(super) fn holds_much(&self) -> bool {
+        self.unread.load(Ordering::Relaxed) > total() / 4
+    }
+
     /// Gives each new stream a window of `kibibytes`, outside the budget. With `None`, windows adapt.
     pub(super) fn fix_windows(&self, kibibytes: Option<u32>) {
         let size = kibibytes.map_or(0, |kibibytes| (kibibytes as usize).saturating_mul(1024).clamp(INITIAL, WIDEST));

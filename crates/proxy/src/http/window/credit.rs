@@ -108,6 +108,11 @@ impl Credit {
         }
     }
 
+    /// Whether the bodies of the process hold so much unread data that each byte of overhead counts.
+    pub(in crate::http) fn is_crowded(&self) -> bool {
+        self.windows.budget.holds_much()
+    }
+
     /// Gives no further credit, because the stream or its reader has ended.
     pub(in crate::http) fn close(&mut self) {
         if std::mem::replace(&mut self.is_closed, true) {
