@@ -11,7 +11,9 @@ use lictor_rpc::forward::RpcPool;
 use lictor_state::published::Published;
 use lictor_types::error::ErrorKind;
 use lictor_types::prepared_query::PreparedService;
-use lictor_types::{ApiError, Credential, RequestId, ServiceIntentions, issuer, namespace_wildcard};
+use lictor_types::{
+    ApiError, ConfigEntry, Credential, RequestId, ServiceIntentions, issuer, namespace_wildcard, permissive,
+};
 use parking_lot::RwLock;
 
 use crate::leader::ca::written_config;
@@ -56,6 +58,7 @@ impl Features {
             written_config::FEATURE,
             EXTENDED_REQUEST_IDS,
             REAPED_PREFIXES,
+            permissive::FEATURE,
         ];
 
         let extensions = self.extensions.read();
@@ -136,6 +139,22 @@ impl Features {
             return Ok(());
         }
         self.require(namespace_wildcard::FEATURE, &format!("the meta key {key}")).await
+    }
+
+    /// Rejects the first entry that is permissive without the `mesh` entry's leave, unless every server can apply it.
+    pub(crate) async fn admit_config_entry(&self, entry: &ConfigEntry) -> Result<(), ApiError> {
+        if !permissive::is_exempt(entry)
+            || self.published.look(|store| store.has_exempt_permissive_entry())
+            || self.common().await.contains(permissive::FEATURE)
+        {
+            return Ok(());
+        }
+
+        Err(ApiError::failed(format!(
+            "the meta key {} cannot be used while a server is unreachable or runs a release before 0.7.0: bring it back \
+             or finish the upgrade, then try again",
+            permissive::ENABLING_META
+        )))
     }
 
     /// Fails unless every server has `feature`, which the error calls `name`.

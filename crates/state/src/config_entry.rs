@@ -12,7 +12,7 @@ use lictor_types::config_entry::{
 };
 use lictor_types::gateway::{KIND_INGRESS_GATEWAY, KIND_TERMINATING_GATEWAY};
 use lictor_types::intention::WILDCARD;
-use lictor_types::{Access, Answer, ApiError, Command, Index, Requirement, Resource};
+use lictor_types::{Access, Answer, ApiError, Command, Index, Requirement, Resource, permissive};
 use serde_json::Value;
 
 use crate::access::Rules;
@@ -90,7 +90,7 @@ pub(crate) fn needs_of_set(what: &ConfigEntrySet) -> Result<Vec<Requirement>, Ap
         re2::check_routes(entry)?;
     }
     check_subset_cost(entry)?;
-    if entry.kind == ConfigKind::ServiceDefaults && uses_escape_hatch(entry) {
+    if entry.kind == ConfigKind::ServiceDefaults && uses_escape_hatch(entry) || permissive::is_exempt(entry) {
         needs.push(Requirement::write(Resource::Mesh, ""));
     }
     if entry.kind.is_of_chain() {
@@ -106,7 +106,7 @@ pub(crate) fn needs_of_delete(what: &ConfigEntryDelete) -> Result<Vec<Requiremen
 
 /// Permissive mTLS must first be allowed mesh-wide.
 fn check_permissive(entries: &ConfigEntries, entry: &ConfigEntry) -> Result<(), ApiError> {
-    if entry.field("MutualTLSMode") != "permissive" {
+    if entry.field("MutualTLSMode") != "permissive" || permissive::is_exempt(entry) {
         return Ok(());
     }
     let mesh = entries.get(ConfigKind::Mesh, MESH_NAME);
@@ -150,6 +150,12 @@ impl Store {
             Command::IntentionsSet(it) => self.intentions.get(&it.entry.name).is_some(),
             _ => false,
         }
+    }
+
+    /// Whether an entry is stored that only servers with [`permissive::FEATURE`] are sure to accept.
+    #[doc(hidden)]
+    pub fn has_exempt_permissive_entry(&self) -> bool {
+        self.config_entries.of_kind(ConfigKind::ServiceDefaults).any(|entry| permissive::is_exempt(entry))
     }
 
     pub(crate) fn set_config_entry(&mut self, commit: &mut Commit, what: &ConfigEntrySet) -> Result<Effect, ApiError> {

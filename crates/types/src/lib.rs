@@ -39,6 +39,8 @@ pub mod name;
 pub mod namespace_wildcard;
 pub mod namespaced;
 pub mod node;
+#[doc(hidden)]
+pub mod permissive;
 pub mod ports;
 pub mod prepared_query;
 pub mod query;

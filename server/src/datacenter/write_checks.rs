@@ -66,7 +66,7 @@ impl ServerDatacenter {
             Command::PreparedQuerySet(set) => Box::pin(self.features.admit_prepared_query(&set.query.service)).await,
             Command::ConfigEntrySet(set) => {
                 self.warn_if_unread(&set.entry);
-                Ok(())
+                Box::pin(self.features.admit_config_entry(&set.entry)).await
             }
             _ => Ok(()),
         }
