@@ -49,7 +49,7 @@ spec:
           spec:
             properties:
               allowEnablingPermissiveMutualTLS:
-                description: "Allows setting `mutualTLSMode: permissive`."
+                description: "Allows setting `mutualTLSMode: permissive`. An explicit `false` also forbids the annotation `lictor.dev/mtls`."
                 type: boolean
               http:
                 description: HTTP settings of all proxies.

@@ -19,14 +19,18 @@ image:
   pullSecrets: []
 
 datacenter:
-  # Name of a ConsulDatacenter to create in the release's namespace. If empty, the chart creates none. An uninstall
-  # keeps it.
+  # Create a ConsulDatacenter in the release's namespace, with mTLS and default deny for each namespace that has the
+  # label `lictor.dev/inject=enabled`. It gets `profile: Kubernetes` and that `inject.namespaceSelector`, unless
+  # `datacenter.spec` sets the profile, or the selector or `membership`. An uninstall keeps it.
+  create: false
+  # Its name, by default `dc1`. A name without `datacenter.create` creates it with only `datacenter.spec` and the
+  # defaults of `lictor.dev/v1alpha1`, under which calls by Service name are plain text.
   name: ""
-  # The [spec](crd.md) of that ConsulDatacenter. Set `profile: Kubernetes` for a new one.
+  # The [spec](crd.md) of that ConsulDatacenter.
   spec: {}
 
 # Namespaces that may hold a ConsulDatacenter. If set, the operator can access Secrets and write workloads only there,
-# and in the release's namespace if `datacenter.name` is set. The namespaces must exist. If empty, it can in all.
+# and in the release's namespace if the chart creates one. The namespaces must exist. If empty, it can in all.
 # A ConsulDatacenter in another namespace is ignored.
 datacenterNamespaces: []
 # Further namespaces in which the operator may write the Secret of a ConsulACLToken, if `datacenterNamespaces` is set.

@@ -11,6 +11,8 @@ pub mod gateways;
 pub mod policy;
 #[doc(hidden)]
 pub mod pruning;
+#[doc(hidden)]
+pub mod v1;
 pub mod v1alpha1;
 
 use std::collections::BTreeMap;
@@ -29,10 +31,12 @@ pub const DIRECTORIES: [&str; 2] = ["crds", "charts/lictor/crds"];
 
 /// Returns the `ConsulDatacenter` CRD as YAML, for `kubectl apply --server-side -f -`.
 pub fn yaml() -> String {
-    render(
-        &serde_json::to_value(v1alpha1::ConsulDatacenter::crd()).expect("the CRD serializes to JSON"),
-        Some(unobserved()),
-    )
+    let mut definition = serde_json::to_value(v1alpha1::ConsulDatacenter::crd()).expect("the CRD serializes to JSON");
+
+    let stored = definition["spec"]["versions"][0].take();
+    definition["spec"]["versions"] = json!([stored, v1::derive_from(&stored)]);
+
+    render(&definition, Some(unobserved()))
 }
 
 /// Returns the file name and the YAML of every CRD.
@@ -82,7 +86,9 @@ fn render(definition: &Value, initial_status: Option<Value>) -> String {
 
     // Helm and Flux take a resource without a status for ready.
     if let Some(status) = initial_status {
-        definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["status"]["default"] = status;
+        for version in definition["spec"]["versions"].as_array_mut().into_iter().flatten() {
+            version["schema"]["openAPIV3Schema"]["properties"]["status"]["default"] = status.clone();
+        }
     }
 
     let text = serde_saphyr::to_string(&definition).expect("JSON serializes to YAML");
@@ -113,7 +119,9 @@ mod tests {
 
     #[test]
     fn yaml_round_trips() {
-        let read: serde_json::Value = serde_saphyr::from_str(&yaml()).expect("the generated YAML parses");
+        let mut read: serde_json::Value = serde_saphyr::from_str(&yaml()).expect("the generated YAML parses");
+        // A test of `v1` compares the second version with the first.
+        read["spec"]["versions"].as_array_mut().unwrap().pop();
         let mut definition = ConsulDatacenter::crd();
         definition.metadata.annotations = Some(crate::pruning::protection(&BTreeMap::new()));
         let mut expected = serde_json::to_value(definition).expect("serializes");

@@ -33,6 +33,15 @@ pub const INTENTIONS_MODE: &str = "lictor.dev/intentions";
 pub const AUDIT: &str = "audit";
 /// Calls that match no intention get the default policy.
 pub const ENFORCE: &str = "enforce";
+/// The annotation of a Namespace that selects [`PERMISSIVE`] or [`STRICT`] as the default of its services.
+#[doc(hidden)]
+pub const MTLS_MODE: &str = "lictor.dev/mtls";
+/// Connections without mTLS are accepted too.
+#[doc(hidden)]
+pub const PERMISSIVE: &str = "permissive";
+/// The same as no annotation.
+#[doc(hidden)]
+pub const STRICT: &str = "strict";
 /// The annotation of a PeeringAcceptor with a number. Raising it generates a new token.
 #[doc(hidden)]
 pub const PEERING_VERSION: &str = "consul.hashicorp.com/peering-version";

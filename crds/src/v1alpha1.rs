@@ -8,6 +8,7 @@ mod config;
 mod federation;
 mod gateways;
 mod inject;
+mod membership;
 mod monitoring;
 mod node_agents;
 mod recovery;
@@ -25,6 +26,8 @@ pub use gateways::{ClassicGateway, GatewayParametersSpec, GatewayService, Gatewa
 #[doc(hidden)]
 pub use gateways::{MeshGateway, NodePort};
 pub use inject::{Binding, Inject, Naming, Redirect};
+#[doc(hidden)]
+pub use membership::{INJECT_LABEL, Membership};
 pub use monitoring::Monitoring;
 #[doc(hidden)]
 pub use node_agents::NodeAgents;

@@ -1,5 +1,6 @@
 //! What every part of the operator needs from Kubernetes: the client, the watch caches, Events and naming conventions.
 
+pub(crate) mod advice;
 pub(crate) mod api_callers;
 pub(crate) mod api_client;
 pub(crate) mod assignment;

@@ -71,8 +71,12 @@ pub mod shared {
     #[doc(hidden)]
     pub use crate::controllers::datacenter::{Agents, check_config};
     #[doc(hidden)]
+    pub use crate::k8s::advice::{CREATE_DATACENTER, how_to_join};
+    #[doc(hidden)]
     pub use crate::k8s::api_callers::ApiTarget;
     pub use crate::k8s::api_client::with_deadline;
+    #[doc(hidden)]
+    pub use crate::k8s::assignment::holder_of;
     pub use crate::k8s::cache::datacenter_of;
     #[doc(hidden)]
     pub use crate::k8s::cache::sync_fields::{MIRROR_NAME, MIRROR_OWNER};

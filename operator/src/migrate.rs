@@ -25,6 +25,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 pub use check::check;
+#[doc(hidden)]
+pub use cluster::read_workloads_of;
 pub use cluster::{read_cluster, read_cluster_of};
 #[doc(hidden)]
 pub use release::owned_definitions;
@@ -129,7 +131,7 @@ pub enum ReadError {
     #[error("failed to connect to a cluster: set KUBECONFIG, or name manifests with -f")]
     Client(#[source] Box<kube::Error>),
     /// A request to the API server failed.
-    #[error("failed to list {resource} in all namespaces: {cause}")]
+    #[error("failed to list {resource}: {cause}")]
     List {
         /// The plural of the kind.
         resource: String,

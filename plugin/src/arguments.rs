@@ -32,6 +32,8 @@ pub(crate) enum Verb {
     Status(OutputFlags),
     /// Check the installation, and print the fix for each problem
     ///
+    /// With -n and a namespace of applications, shows instead what joining the mesh would break or leave unprotected there.
+    ///
     /// Changes nothing. Exits with 1 if a check fails. A check that you lack the permission for is skipped.
     Doctor(doctor::DoctorFlags),
     /// Follow one call through the mesh, and print the first thing that stops it

@@ -1,4 +1,5 @@
-//! `doctor`: checks the installation, each datacenter, its pods, the policy resources and the gateways.
+//! `doctor`: checks the installation, each datacenter, its pods, the policy resources and the gateways; or one
+//! namespace of applications.
 
 mod adoption;
 mod audit;
@@ -9,17 +10,21 @@ mod cpu;
 mod exposure;
 mod gateways;
 mod installation;
+mod membership;
+mod namespace;
+mod permissive;
 mod pods;
 mod policies;
 mod preflight;
 mod settings;
 
 use clap::Args;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::Api;
+use kube::api::ListParams;
 
 use crate::checks::{self, Check, Outcome};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, list};
 use crate::datacenter::Datacenter;
 use crate::dns::{COREDNS, CoreDns};
 use crate::output::OutputFlags;
@@ -37,10 +42,23 @@ pub(crate) struct DoctorFlags {
 pub(crate) async fn run(cluster: &Cluster, DoctorFlags { pre, output }: DoctorFlags) -> Result<Report> {
     // Without an API server, every check would fail for the same reason.
     let server = cluster.client.apiserver_version().await.map_err(Error::during("call the API server"))?;
-    let checks = if pre { preflight::check(cluster, &server).await } else { check_installation(cluster).await };
+    let checks = if pre {
+        preflight::check(cluster, &server).await
+    } else if let Some(name) = namespace_of_applications(cluster).await {
+        Box::pin(namespace::check(cluster, name)).await
+    } else {
+        check_installation(cluster).await
+    };
+
     let count = |result| checks.iter().filter(|check| check.result == result).count();
     let [ok, warnings, failed, skipped] = [Outcome::Ok, Outcome::Warning, Outcome::Failed, Outcome::Skipped].map(count);
     checks::report(output, &checks, &format!("ok: {ok}, warnings: {warnings}, failed: {failed}, skipped: {skipped}"))
+}
+
+/// The namespace of `-n`, unless the flags select a datacenter.
+async fn namespace_of_applications(cluster: &Cluster) -> Option<&str> {
+    let name = cluster.chosen_namespace.as_deref().filter(|_| cluster.chosen_datacenter.is_none())?;
+    cluster.find_datacenters().await.ok()?.is_empty().then_some(name)
 }
 
 /// Turns the error of a check into its result.
@@ -60,6 +78,7 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
     let datacenters = cluster.datacenters().await;
     for datacenter in datacenters.iter().flatten() {
         add("datacenter", Ok(conditions::check(datacenter)));
+        add("membership", membership::check(cluster, datacenter).await);
         add("seal-key", seal_key(cluster, datacenter).await);
         add("backups", backups(cluster, datacenter).await);
         add("dns", dns(cluster, datacenter).await);
@@ -75,10 +94,17 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
     }
     add("datacenter", datacenters.map(|_| Vec::new()));
     add("injection", pods::uninjected(cluster).await);
-    add("audit", audit::check(cluster).await);
+    add("audit", relaxed_namespaces(cluster).await);
     add("policies", policies::check(cluster).await);
     add("gateways", gateways::check(cluster).await);
     checks
+}
+
+/// A ServiceIntentions reports both modes in its `Enforced` condition, but a namespace may have none.
+async fn relaxed_namespaces(cluster: &Cluster) -> Result<Vec<Check>> {
+    let namespaces = list(&Api::<Namespace>::all(cluster.client.clone()), ListParams::default(), "namespaces").await?;
+    let findings = namespaces.iter().flat_map(|namespace| [audit::finding(namespace), permissive::finding(namespace)]);
+    Ok(findings.flatten().collect())
 }
 
 async fn seal_key(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {

@@ -51,16 +51,18 @@ struct Input {
 }
 
 #[derive(Serialize)]
-struct Decision {
-    kind: String,
+pub(crate) struct Decision {
+    pub kind: String,
     namespace: String,
-    name: String,
+    pub name: String,
     /// `injected`, `unchanged` or `refused`.
     result: &'static str,
     message: String,
-    warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// The JSON patch of the pod.
     patch: Value,
+    #[serde(skip)]
+    pub verdict: Verdict,
 }
 
 pub(crate) async fn run(kube: &KubeFlags, note: Note, flags: Flags) -> Result<Report> {
@@ -76,6 +78,23 @@ pub(crate) async fn run(kube: &KubeFlags, note: Note, flags: Flags) -> Result<Re
     let is_refused = decisions.iter().any(|decision| decision.result == "refused");
     let report = flags.output.render(&json!({ "pods": decisions }), || text(&decisions))?;
     Ok(report.with_code(if is_refused { 2 } else { 0 }))
+}
+
+/// Decides on the pods of `workloads`, as if their namespace were `namespace`.
+pub(crate) async fn decide_in(
+    cluster: &Cluster,
+    namespace: CachedNamespace,
+    workloads: &[Value],
+) -> Result<Vec<Decision>> {
+    let mut input = Input::default();
+    for workload in workloads {
+        let name = &workload["metadata"]["name"];
+        input.add(workload.clone(), &namespace.name).map_err(Error::during(format!("read the workload {name}")))?;
+    }
+
+    input.namespaces.insert(namespace.name.clone(), namespace);
+    input.complete_from(cluster).await?;
+    Ok(input.decide())
 }
 
 impl Input {
@@ -111,6 +130,7 @@ impl Input {
                     .insert((namespace, name), typed::<LimitRange>(&object)?.spec.unwrap_or_default().limits);
             }
             (_, "ConsulDatacenter") => {
+                lictor_crds::v1::apply_defaults(&mut object);
                 let mut datacenter = typed::<ConsulDatacenter>(&object)?;
                 datacenter.status.get_or_insert_default().server_ca.get_or_insert_with(|| PLACEHOLDER_CA.to_owned());
                 self.datacenters.push(Arc::new(datacenter));
@@ -186,16 +206,25 @@ impl Input {
             context.has_cpu_quota = self.limited.contains(&namespace);
             context.limit_ranges = &limit_ranges;
             let review = review_pod(pod, &context);
-            let (result, message) = match review.verdict {
+            let (result, message) = match &review.verdict {
                 Verdict::Leave => ("unchanged", "gets no new sidecar".to_owned()),
-                Verdict::Refuse(why) => ("refused", why),
+                Verdict::Refuse(why) => ("refused", why.clone()),
                 Verdict::Inject { services, is_transparent } => {
-                    let mode = if is_transparent { "transparent mode" } else { "explicit upstreams" };
+                    let mode = if *is_transparent { "transparent mode" } else { "explicit upstreams" };
                     ("injected", format!("joins the mesh as {}, with {mode}", services.join(", ")))
                 }
             };
             let (kind, name, patch) = (kind.clone(), pod.name_any(), json!(review.patch));
-            Decision { kind, namespace, name, result, message, warnings: review.warnings, patch }
+            Decision {
+                kind,
+                namespace,
+                name,
+                result,
+                message,
+                warnings: review.warnings,
+                patch,
+                verdict: review.verdict,
+            }
         };
         self.pods.iter().map(decide).collect()
     }
@@ -203,7 +232,7 @@ impl Input {
 
 /// One YAML document for each pod: the result as comments, then the patch.
 fn text(decisions: &[Decision]) -> String {
-    let document = |Decision { kind, namespace, name, result, message, warnings, patch }: &Decision| {
+    let document = |Decision { kind, namespace, name, result, message, warnings, patch, .. }: &Decision| {
         let mut lines = vec![format!("# {kind} {namespace}/{name}: {result}: {message}")];
         lines.extend(warnings.iter().map(|warning| format!("# warning: {warning}")));
         lines.extend((*patch != json!([])).then(|| yaml(patch)));
@@ -258,6 +287,22 @@ spec: {containers: [{name: a}]}
             "# Deployment demo/web: injected: joins the mesh as web, with explicit upstreams\n# warning: ",
         );
         assert_has(&text, "# Pod demo/shared: refused: ServiceAccount 'default'");
+    }
+
+    #[test]
+    fn datacenter_has_the_defaults_of_its_version() {
+        let empty = MANIFESTS.replace("{inject: {namespaces: [demo]}}", "{}");
+
+        for (version, expected) in [
+            ("v1", "Pod demo/shared: injected: joins the mesh as "),
+            ("v1", ", with transparent mode"),
+            ("v1alpha1", "Deployment demo/web: refused: namespace \"demo\" may not join"),
+            ("v1alpha1", "calls by Service name would be plain text"),
+        ] {
+            let manifests = empty.replace("v1alpha1", version);
+            let input = Input::read(&migrate::parse("a.yaml", manifests.as_bytes()), "demo").unwrap();
+            assert_has(&text(&input.decide()), expected);
+        }
     }
 
     #[test]

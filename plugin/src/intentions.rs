@@ -15,7 +15,7 @@ use serde::de::IgnoredAny;
 use crate::cluster::Cluster;
 use crate::output::{some_of, yaml};
 use crate::servers::Servers;
-use crate::traffic::{age, fetch};
+use crate::traffic::{age, fetch, plain};
 use crate::{Report, Result, viewer};
 use suggestion::Inputs;
 
@@ -28,7 +28,7 @@ pub(crate) enum Verb {
     ///
     /// Changes nothing. Existing resources keep their sources, and an explicit deny is never overridden. For a service
     /// that was called at another port than its main one, each new source gets the ports that it called. Standard error
-    /// lists the intentions that no call used, and everything that the observation lacks.
+    /// lists the intentions that no call used, the callers without a sidecar, and everything that the observation lacks.
     Suggest(SuggestFlags),
 }
 
@@ -92,6 +92,13 @@ pub(crate) async fn run(cluster: &Cluster, Verb::Suggest(flags): Verb) -> Result
     let gaps = traffic.gaps.iter().map(|gap| format!("the observation is incomplete: {}", gap.message));
     for warning in gaps.chain(old_sidecars(&servers, namespace).await?).chain(suggestion.warnings) {
         (cluster.note)(&format!("Warning: {warning}"));
+    }
+    for calls in Box::pin(plain::find(cluster, &servers.client, namespace, flags.window)).await? {
+        (cluster.note)(&if calls.callers.is_empty() {
+            format!("Note: {calls}")
+        } else {
+            format!("Warning: {calls}: {}", plain::FIX)
+        });
     }
     for (title, pairs) in [("Newly allowed", suggestion.added), ("Intentions that no call used", suggestion.unused)] {
         if !pairs.is_empty() {

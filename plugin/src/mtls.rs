@@ -33,7 +33,7 @@ impl MtlsModes {
         sidecar.intercepts(port) && !deciding.all(|(service, _)| self.is_permissive(service))
     }
 
-    fn is_permissive(&self, service: &str) -> bool {
+    pub(crate) fn is_permissive(&self, service: &str) -> bool {
         let own = self.service_defaults.iter().filter(|entry| entry["Name"] == service);
         let mut modes = own.chain([&self.proxy_defaults]).filter_map(|entry| entry["MutualTLSMode"].as_str());
         modes.find(|mode| !mode.is_empty()) == Some("permissive")

@@ -2,6 +2,7 @@
 
 mod format;
 pub(crate) mod names;
+pub(crate) mod plain;
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};

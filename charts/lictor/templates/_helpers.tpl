@@ -56,11 +56,32 @@ platforms ignore the annotation. */}}
 admissions.enforcer/disabled: "true"
 {{- end }}
 
+{{/* The name of the datacenter that the chart creates; empty for none. */}}
+{{- define "lictor.datacenterName" -}}
+{{- $datacenter := default (dict) .Values.datacenter }}
+{{- default (ternary "dc1" "" (eq (toString $datacenter.create) "true")) $datacenter.name }}
+{{- end }}
+
+{{/* Its spec. `create` adds what lictor.dev/v1 would default, unless the values decide otherwise. */}}
+{{- define "lictor.datacenterSpec" -}}
+{{- $datacenter := default (dict) .Values.datacenter }}
+{{- $spec := deepCopy (default (dict) $datacenter.spec) }}
+{{- if $datacenter.create }}
+{{- $_ := set $spec "profile" (default "Kubernetes" $spec.profile) }}
+{{- $inject := default (dict) $spec.inject }}
+{{- if and (not $spec.membership) (not (kindIs "map" $inject.namespaceSelector)) }}
+{{- $_ := set $inject "namespaceSelector" (dict "matchLabels" (dict "lictor.dev/inject" "enabled")) }}
+{{- $_ := set $spec "inject" $inject }}
+{{- end }}
+{{- end }}
+{{- toYaml $spec }}
+{{- end }}
+
 {{/* The namespaces that may hold a datacenter, separated by commas; empty for all. */}}
 {{- define "lictor.datacenterNamespaces" -}}
 {{- with .Values.datacenterNamespaces }}
 {{- $namespaces := . }}
-{{- if (default (dict) $.Values.datacenter).name }}{{ $namespaces = append $namespaces $.Release.Namespace }}{{ end }}
+{{- if include "lictor.datacenterName" $ }}{{ $namespaces = append $namespaces $.Release.Namespace }}{{ end }}
 {{- uniq $namespaces | join "," }}
 {{- end }}
 {{- end }}

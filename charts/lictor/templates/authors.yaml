@@ -7,6 +7,10 @@
 ['sync.toKubernetes.namespace create services ' + {{ . }}.?sync.?toKubernetes[?'namespace'].orValue(request.namespace),
 'secretNamespace create secrets ' + {{ . }}.?secretNamespace.orValue(request.namespace)]
 {{- end }}
+{{- /* Whether the spec in this CEL variable takes every namespace that has the label. */}}
+{{- define "lictor.selectsLabel" -}}
+({{ . }}.?membership.orValue('') == 'Label' && !{{ . }}.?inject.?namespaceSelector.hasValue())
+{{- end }}
 {{- $name := printf "%s-authors" (include "lictor.clusterName" .) }}
 {{- $trusted := append (default (list) .Values.trustedNamespaces) .Release.Namespace }}
 {{- /* CEL's cost limits allow about two authorization checks in an expression, and 28 in a policy. */}}
@@ -18,6 +22,9 @@ kind: ValidatingAdmissionPolicy
 metadata:
   name: {{ $name }}
   labels: {{- include "lictor.labels" . | nindent 4 }}
+  annotations:
+    # For `kubectl lictor doctor`.
+    lictor.dev/trusted-namespaces: {{ join "," $trusted | quote }}
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -49,6 +56,11 @@ spec:
         !variables.spec.?inject.?namespaceSelector.hasValue() ||
         variables.spec.?inject.?namespaceSelector == variables.oldSpec.?inject.?namespaceSelector
       message: "spec.inject.namespaceSelector can select any namespace: list them in spec.inject.namespaces, or have this namespace added to the chart value trustedNamespaces"
+      reason: Forbidden
+    - expression: >-
+        !{{ include "lictor.selectsLabel" "variables.spec" }} ||
+        {{ include "lictor.selectsLabel" "variables.oldSpec" }}
+      message: "spec.membership: Label, the default of lictor.dev/v1, can select any namespace: set it to Listed and list them in spec.inject.namespaces, or have this namespace added to the chart value trustedNamespaces"
       reason: Forbidden
     - expression: >-
         !variables.spec.?sync.?toCatalog.hasValue() || variables.spec.?sync.?toCatalog == variables.oldSpec.?sync.?toCatalog ||

@@ -1,4 +1,5 @@
-{{- with (default (dict) .Values.datacenter).name }}
+{{- with include "lictor.datacenterName" . }}
+{{- /* Helm never upgrades a CRD, so this uses the version that every release serves. */}}
 apiVersion: lictor.dev/v1alpha1
 kind: ConsulDatacenter
 metadata:
@@ -11,5 +12,5 @@ metadata:
     argocd.argoproj.io/compare-options: IgnoreExtraneous
     argocd.argoproj.io/sync-options: Delete=false,Prune=false
     kustomize.toolkit.fluxcd.io/prune: disabled
-spec: {{- default (dict) $.Values.datacenter.spec | toYaml | nindent 2 }}
+spec: {{- include "lictor.datacenterSpec" $ | nindent 2 }}
 {{- end }}

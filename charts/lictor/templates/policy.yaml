@@ -159,8 +159,10 @@ webhooks:
         operations: [CREATE, UPDATE]
         resources: [consuldatacenters]
     matchConditions:
-      - name: has-no-profile
-        expression: "!has(object.spec) || !has(object.spec.profile) || object.spec.profile == 'Lictor'"
+      - name: has-no-profile-or-another
+        expression: >-
+          !has(object.spec) || !has(object.spec.profile) || object.spec.profile == 'Lictor' ||
+          oldObject != null && has(oldObject.spec.profile) && oldObject.spec.profile != object.spec.profile
     {{- else }}
     rules:
       - apiGroups: [""]

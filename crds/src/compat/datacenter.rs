@@ -143,6 +143,7 @@ pub struct Inject {
     pub metrics: bool,
 }
 
+#[allow(clippy::disallowed_methods, reason = "this release has no `spec.membership`")]
 impl Inject {
     pub fn selects(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
         self.membership().selects(namespace, labels)

@@ -12,7 +12,10 @@ pub(super) const MESH: Fields = &[
         &[boolean("meshDestinationsOnly", "Closes connections to destinations outside the mesh.")],
         "Settings of transparent mode.",
     ),
-    boolean("allowEnablingPermissiveMutualTLS", "Allows setting `mutualTLSMode: permissive`."),
+    boolean(
+        "allowEnablingPermissiveMutualTLS",
+        "Allows setting `mutualTLSMode: permissive`. An explicit `false` also forbids the annotation `lictor.dev/mtls`.",
+    ),
     boolean("validateClusters", "Makes Envoy reject routes to unknown clusters."),
     object(
         "tls",

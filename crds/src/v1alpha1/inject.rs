@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::KubeSchema;
-use kube::core::{Selector, SelectorExt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::membership::matches;
 use super::spec::Resources;
 
 /// Which pods may get a sidecar, and which service identities they may use.
@@ -24,7 +24,7 @@ pub struct Inject {
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub namespaces: Vec<String>,
 
-    /// Adds the namespaces with matching labels to `namespaces`. `{}` selects all.
+    /// Adds the namespaces with matching labels to `namespaces`. `{}` selects all. If unset, `spec.membership` decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<SelectorSchema>")]
     pub namespace_selector: Option<LabelSelector>,
@@ -63,14 +63,17 @@ pub struct Inject {
 
 impl Inject {
     /// Returns whether `namespaces` or `namespaceSelector` selects the namespace. An invalid selector selects none.
+    ///
+    /// This ignores `spec.membership`.
     pub fn selects(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
-        let matches = |selector: &LabelSelector| {
-            Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(labels))
-        };
-        self.namespaces.iter().any(|name| name == namespace) || self.namespace_selector.as_ref().is_some_and(matches)
+        self.namespaces.iter().any(|name| name == namespace)
+            || self.namespace_selector.as_ref().is_some_and(|selector| matches(selector, labels))
     }
 
     /// Returns whether the namespace is selected or has a binding.
+    ///
+    /// This ignores `spec.membership`.
+    #[allow(clippy::disallowed_methods, reason = "a released method")]
     pub fn is_member(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
         self.selects(namespace, labels) || self.bindings.iter().any(|binding| binding.namespace == namespace)
     }

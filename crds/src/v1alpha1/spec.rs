@@ -12,6 +12,7 @@ use super::config::{Config, Trust};
 use super::federation::Federation;
 use super::gateways::Gateways;
 use super::inject::{Inject, Naming};
+use super::membership::Membership;
 use super::monitoring::Monitoring;
 use super::node_agents::NodeAgents;
 use super::recovery::Recovery;
@@ -105,12 +106,24 @@ pub struct ConsulDatacenterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_pull_policy: Option<ImagePullPolicy>,
 
-    /// Selects the defaults of `inject.transparent`, `inject.naming` and `config.trust`. `Kubernetes` is for new
-    /// installations: it also takes protocols from Service ports, and lets a pod's token write only its own
+    /// Selects the defaults of `inject.transparent`, `inject.naming` and `config.trust`. `Kubernetes`, the default of
+    /// `lictor.dev/v1`, also takes protocols from Service ports, and lets a pod's token write only its own
     /// registration. `ConsulK8s` adds the environment variables, labels and metadata that manifests written for
-    /// consul-k8s rely on.
+    /// consul-k8s rely on. `Lictor`, the default of `v1alpha1`, leaves calls by Service name in plain text.
     #[serde(default)]
     pub profile: Profile,
+
+    /// What an unset `inject.namespaceSelector` selects. With `Label`, the default of `lictor.dev/v1`, that is every
+    /// namespace with the label `lictor.dev/inject=enabled`. With `Listed`, the default of `v1alpha1`, it is none.
+    #[doc(hidden)]
+    // A CRD of an earlier release rejects the field in a strict write.
+    #[serde(default, skip_serializing_if = "Membership::is_listed")]
+    #[schemars(extend("default" = "Listed"))]
+    #[x_kube(validation = Rule::new("self == oldSelf || self == 'Listed'").message(
+        "spec.membership cannot change from Listed to Label: write membership: Listed, and to add the labelled \
+         namespaces, set spec.inject.namespaceSelector to {matchLabels: {lictor.dev/inject: enabled}}"
+    ))]
+    pub membership: Membership,
 
     /// Replicas, storage and resources of the servers.
     #[serde(default)]

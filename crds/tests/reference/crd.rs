@@ -9,8 +9,10 @@ use crate::{code, properties, type_of};
 const INTRODUCTION: &str = "\
 # ConsulDatacenter
 
-API version `lictor.dev/v1alpha1`, namespaced, short name `cdc`.
+API version `lictor.dev/v1`, namespaced, short name `cdc`.
 `spec: {}` is valid and selects every default. `kubectl explain consuldatacenter.spec` shows the same descriptions.
+
+`lictor.dev/v1alpha1` has the same fields, and [other defaults](../consul/profiles.md#api-versions) for `profile` and `membership`.
 
 [Install](../manual/install.md) has an example and lists the objects that the operator creates.
 [Conditions](conditions.md) lists their reasons.
@@ -52,7 +54,8 @@ pub(crate) fn backup_page() -> String {
 /// The tables of one CRD, under headings that begin with `level`.
 fn sections(tables: &mut Tables, kind: &str, yaml: &str, level: &str) -> String {
     let definition: Value = serde_saphyr::from_str(yaml).expect("the generated YAML parses");
-    let root = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+    let newest = definition["spec"]["versions"].as_array().and_then(|versions| versions.last()).expect("a version");
+    let root = &newest["schema"]["openAPIV3Schema"];
     let spec = fields("spec", &root["properties"]["spec"]);
 
     let mut page = format!("\n{level} Spec\n\n");

@@ -143,6 +143,7 @@ impl Publishers {
             let has_same_settings = |it: Arc<ConsulDatacenter>| {
                 !it.spec.paused
                     && it.spec.inject == datacenter.spec.inject
+                    && it.spec.membership == datacenter.spec.membership
                     && it.spec.profile == datacenter.spec.profile
             };
             watched.current().is_some_and(has_same_settings) && *self.header.borrow() == ranges

@@ -25,7 +25,7 @@ mod monitoring;
 mod node_agents;
 mod observation;
 mod pass;
-mod plain_text;
+pub(crate) mod plain_text;
 mod protection;
 mod reconcile_cache;
 mod recovery;

@@ -17,6 +17,7 @@
 //! - No resource gets a finalizer.
 
 mod acl;
+mod annotated;
 pub(crate) mod attribution;
 mod audit;
 pub(crate) mod authorize;
@@ -41,6 +42,7 @@ pub(crate) mod owners;
 pub(crate) mod pass;
 mod peer_sources;
 mod peerings;
+pub(crate) mod permissive;
 pub(super) mod plan;
 pub(crate) mod ports;
 pub(crate) mod protocols;

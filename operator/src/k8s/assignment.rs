@@ -34,15 +34,11 @@ pub(crate) fn oldest_first(one: &ConsulDatacenter, other: &ConsulDatacenter) -> 
 }
 
 /// The datacenter that the pods of `namespace` join: the oldest that lists it, of those that its annotation names.
-pub(crate) fn holder_of<'a>(
-    namespace: &CachedNamespace,
-    all: &'a [Arc<ConsulDatacenter>],
-) -> Option<&'a ConsulDatacenter> {
+pub fn holder_of<'a>(namespace: &CachedNamespace, all: &'a [Arc<ConsulDatacenter>]) -> Option<&'a ConsulDatacenter> {
     let chosen = namespace.annotations.get(ANNOTATION).map(|name| name.trim());
     let is_chosen = |names: Names| chosen.is_none_or(|name| name == names.name || name == names.full_name());
     let live = all.iter().map(AsRef::as_ref).filter(|it| it.metadata.deletion_timestamp.is_none());
-    let members =
-        live.filter(|it| is_chosen(Names::new(it)) && it.spec.inject.is_member(&namespace.name, &namespace.labels));
+    let members = live.filter(|it| is_chosen(Names::new(it)) && it.spec.is_member(&namespace.name, &namespace.labels));
     members.min_by(|one, other| oldest_first(one, other))
 }
 
@@ -65,7 +61,7 @@ pub(crate) fn conflict(
 ) -> Option<String> {
     let older = older_than(datacenter, all);
     let taken = |namespace: &Arc<CachedNamespace>| {
-        let is_member = |it: &ConsulDatacenter| it.spec.inject.is_member(&namespace.name, &namespace.labels);
+        let is_member = |it: &ConsulDatacenter| it.spec.is_member(&namespace.name, &namespace.labels);
         let (own, chosen) = (Names::new(datacenter), namespace.annotations.get(ANNOTATION).map(|name| name.trim()));
         // A name without a namespace can match both datacenters.
         let is_rival =

@@ -21,11 +21,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pod annotation in which consul-k8s records a pod as it was before injection.
 const ORIGINAL_POD: &str = "consul.hashicorp.com/original-pod";
 
-/// API version, kind and plural of the built-in kinds that are read. A controller precedes what it creates.
-const LISTED: [(&str, &str, &str); 9] = [
+/// API version, kind and plural of the built-in kinds that are read, besides workloads.
+const LISTED: [(&str, &str, &str); 3] = [
     ("v1", "Namespace", "namespaces"),
     ("v1", "Service", "services"),
     ("networking.k8s.io/v1", "Ingress", "ingresses"),
+];
+
+/// The same of the workloads. A controller precedes what it creates.
+const WORKLOADS: [(&str, &str, &str); 6] = [
     ("apps/v1", "Deployment", "deployments"),
     ("apps/v1", "StatefulSet", "statefulsets"),
     ("apps/v1", "DaemonSet", "daemonsets"),
@@ -38,6 +42,8 @@ const LISTED: [(&str, &str, &str); 9] = [
 #[derive(Default)]
 pub(super) struct Listing {
     pub objects: Vec<Value>,
+    /// `None` for all.
+    namespace: Option<String>,
     /// The UIDs of the controllers for whose pods a template or another pod stands.
     covered: BTreeSet<String>,
     /// By namespace and name.
@@ -55,7 +61,7 @@ pub fn read_cluster() -> Boxed<'static, Result<Vec<Manifest>, ReadError>> {
 pub fn read_cluster_of(client: Client) -> Boxed<'static, Result<Vec<Manifest>, ReadError>> {
     Box::pin(async move {
         let mut listing = Listing::default();
-        for (api_version, kind, plural) in LISTED {
+        for (api_version, kind, plural) in LISTED.into_iter().chain(WORKLOADS) {
             listing.list(&client, api_version, kind, plural).await?;
         }
         let definitions = Api::<CustomResourceDefinition>::all(client.clone());
@@ -78,19 +84,37 @@ pub fn read_cluster_of(client: Client) -> Boxed<'static, Result<Vec<Manifest>, R
                 .objects
                 .push(json!(CustomResourceDefinition { metadata: definition.metadata, ..Default::default() }));
         }
-        let manifest = |object| Manifest { source: String::new(), object: Ok(object), warning: None };
-        Ok(listing.objects.into_iter().map(manifest).collect())
+        Ok(listing.into_manifests())
+    })
+}
+
+/// Lists the workloads of one namespace, and the pods that none of them stands for.
+pub fn read_workloads_of(client: Client, namespace: String) -> Boxed<'static, Result<Vec<Manifest>, ReadError>> {
+    Box::pin(async move {
+        let mut listing = Listing { namespace: Some(namespace), ..Listing::default() };
+        for (api_version, kind, plural) in WORKLOADS {
+            listing.list(&client, api_version, kind, plural).await?;
+        }
+        Ok(listing.into_manifests())
     })
 }
 
 impl Listing {
+    fn into_manifests(self) -> Vec<Manifest> {
+        let manifest = |object| Manifest { source: String::new(), object: Ok(object), warning: None };
+        self.objects.into_iter().map(manifest).collect()
+    }
+
     /// Lists one kind, and returns whether the cluster serves it. Only the items of custom resources name their `kind`.
     async fn list(&mut self, client: &Client, api_version: &str, kind: &str, plural: &str) -> Result<bool, ReadError> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let [group, version, api_version, kind, plural] =
             [group, version, api_version, kind, plural].map(str::to_owned);
         let resource = ApiResource { group, version, api_version, kind, plural };
-        let api = Api::<DynamicObject>::all_with(client.clone(), &resource);
+        let api: Api<DynamicObject> = match &self.namespace {
+            Some(namespace) => Api::namespaced_with(client.clone(), namespace, &resource),
+            None => Api::all_with(client.clone(), &resource),
+        };
         let mut parameters = ListParams::default().limit(PAGE_SIZE);
         loop {
             let Some(page) = within(&resource.plural, api.list(&parameters)).await? else { return Ok(false) };

@@ -15,6 +15,7 @@ use super::unread::{self, Unread};
 use super::values::{self, Layer, Purpose};
 use super::workloads::INJECT;
 use super::{Finding, Manifest, Outcome, pod_of, release};
+use crate::controllers::datacenter::plain_text;
 use crate::controllers::gateways::GATEWAY_API_GROUP;
 use crate::controllers::policy::resource::Resource;
 use crate::controllers::policy::snapshot::Snapshot;
@@ -157,7 +158,7 @@ impl Input {
             return;
         };
         for namespace in self.snapshot.namespaces.values_mut() {
-            if merged.label_command.is_some() && datacenter.spec.inject.selects(&namespace.name, &namespace.labels) {
+            if merged.label_command.is_some() && datacenter.spec.selects(&namespace.name, &namespace.labels) {
                 Arc::make_mut(namespace).labels.insert(INJECT.to_owned(), "enabled".to_owned());
             }
         }
@@ -207,12 +208,9 @@ impl Input {
 
     fn add_object(&mut self, at: usize, mut object: Value, finding: &mut Finding) -> Result<(), serde_json::Error> {
         // The values of Lictor's own chart.
-        if !is_object(&object) && object["datacenter"]["name"].is_string() && object["datacenter"]["spec"].is_object() {
-            let metadata = json!({ "name": object["datacenter"]["name"], "namespace": values::NAMESPACE });
-            let manifest = json!({ "metadata": metadata, "spec": object["datacenter"]["spec"] });
-            self.snapshot.datacenters.push(Arc::new(datacenter(manifest)?));
+        if let Some(manifest) = datacenter_of_values(&object) {
             finding.note(Outcome::Works, "has Helm values of Lictor, whose ConsulDatacenter applies");
-            return Ok(());
+            return self.add_datacenter(manifest, finding);
         }
         if (!self.has_objects || values::is_of_consul(&object))
             && let Some(layer) = Layer::of(&object).map_err(<serde_json::Error as serde::de::Error>::custom)?
@@ -256,7 +254,7 @@ impl Input {
                 services.retain(|earlier| earlier.name != service.name);
                 services.push(service);
             }
-            (LICTOR_GROUP, "ConsulDatacenter") => self.snapshot.datacenters.push(Arc::new(datacenter(object)?)),
+            (LICTOR_GROUP, "ConsulDatacenter") => self.add_datacenter(object, finding)?,
             (_, kind) if Kind::of(&api_version, kind).is_some() => {
                 let resource = Resource::parse(&typed::<DynamicObject>(&object)?).filter(|it| !it.is_deleting);
                 // As with `kubectl apply`, the last definition of an object wins.
@@ -285,6 +283,16 @@ impl Input {
         Ok(())
     }
 
+    fn add_datacenter(&mut self, manifest: Value, finding: &mut Finding) -> Result<(), serde_json::Error> {
+        let datacenter = datacenter(manifest)?;
+        if let Some((_, message)) = plain_text::cause(&datacenter.spec) {
+            finding.note(Outcome::Warning, message);
+        }
+
+        self.snapshot.datacenters.push(Arc::new(datacenter));
+        Ok(())
+    }
+
     fn add_network_policy(&mut self, policy: &Value, finding: &mut Finding) {
         const FIX: &str = "sidecars must reach the datacenter's servers on port 8300";
         let rules = policy["spec"]["egress"].as_array().into_iter().flatten();
@@ -310,8 +318,26 @@ fn is_old_revision(object: &Value) -> bool {
     object["kind"] == "ReplicaSet" && object["spec"]["replicas"] == 0 && owners.any(|owner| owner["name"].is_string())
 }
 
+/// The manifest of the datacenter that Lictor's own chart creates with these values.
+fn datacenter_of_values(document: &Value) -> Option<Value> {
+    let (name, spec) = (&document["datacenter"]["name"], &document["datacenter"]["spec"]);
+    let creates = document["datacenter"]["create"] == true;
+    if is_object(document) || !(creates || name.is_string() && spec.is_object()) {
+        return None;
+    }
+
+    let name = name.as_str().filter(|name| !name.is_empty()).unwrap_or("dc1");
+    Some(json!({
+        // `create` writes the defaults of `v1`.
+        "apiVersion": creates.then_some(lictor_crds::v1::API_VERSION),
+        "metadata": { "name": name, "namespace": values::NAMESPACE },
+        "spec": spec.as_object().cloned().unwrap_or_default(),
+    }))
+}
+
 /// The datacenter as it is once it runs and has taken over from consul-k8s.
 fn datacenter(mut object: Value) -> Result<ConsulDatacenter, serde_json::Error> {
+    lictor_crds::v1::apply_defaults(&mut object);
     object["status"] = json!({ "bootstrapped": true, "serverCa": "PEM" });
     let mut datacenter = typed::<ConsulDatacenter>(&object)?;
     datacenter.spec.config.mode = Some(Mode::Manage);

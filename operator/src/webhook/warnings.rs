@@ -5,6 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Service;
 use kube::api::DynamicObject;
 use kube::core::admission::AdmissionRequest;
+use serde_json::Value;
 use tokio::time::timeout;
 
 use super::router::Webhook;
@@ -14,8 +15,8 @@ use crate::k8s::cache::CachedService;
 /// Timeout for checking a Service, below the webhook's 3 s. The leader reports the same as Events.
 const SERVICE_LIMIT: Duration = Duration::from_secs(2);
 const NO_PROFILE: &str = "without a profile, calls to Kubernetes Services bypass mTLS and intentions by default, \
-                          and all namespaces share one set of service names: set profile: Kubernetes in a new \
-                          datacenter, or ConsulK8s for manifests of consul-k8s";
+                          and all namespaces share one set of service names: write apiVersion: lictor.dev/v1 for a \
+                          new datacenter, or profile: ConsulK8s for manifests of consul-k8s";
 
 /// The warnings about the pods that a Service selects.
 pub(super) async fn service(webhook: &Webhook, request: &AdmissionRequest<Service>) -> Vec<String> {
@@ -34,10 +35,24 @@ pub(super) async fn service(webhook: &Webhook, request: &AdmissionRequest<Servic
     Vec::new()
 }
 
-/// The warning about a new or changed spec. The API server has already replaced a missing profile by `Lictor`.
+/// The warnings about a new or changed spec. The API server has already filled in the profile.
 pub(super) fn datacenter(request: &AdmissionRequest<DynamicObject>) -> Vec<String> {
-    let spec = request.object.as_ref().map(|it| &it.data["spec"]);
-    let is_changed = spec != request.old_object.as_ref().map(|it| &it.data["spec"]);
-    let lacks_profile = spec.is_some_and(|spec| spec["profile"].as_str().is_none_or(|profile| profile == "Lictor"));
-    Vec::from_iter((is_changed && lacks_profile).then(|| NO_PROFILE.to_owned()))
+    let Some(spec) = request.object.as_ref().map(|object| &object.data["spec"]) else { return Vec::new() };
+    let old_spec = request.old_object.as_ref().map(|object| &object.data["spec"]);
+    let profile_of = |spec: &Value| spec["profile"].as_str().unwrap_or("Lictor").to_owned();
+    let profile = profile_of(spec);
+    let mut warnings = Vec::new();
+
+    // The default differs between the API versions, so a write can change the profile without naming one.
+    if let Some(old) = old_spec.map(profile_of).filter(|old| *old != profile) {
+        warnings.push(format!(
+            "spec.profile changes from {old} to {profile}, which can rename services and interrupt their calls: if \
+             that is not intended, set spec.profile: {old} before any pod is replaced"
+        ));
+    }
+
+    if profile == "Lictor" && Some(spec) != old_spec {
+        warnings.push(NO_PROFILE.to_owned());
+    }
+    warnings
 }

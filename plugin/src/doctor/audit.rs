@@ -1,21 +1,12 @@
 //! Reports audit mode, which is easy to leave on, and whose annotation is easy to misspell.
 
 use k8s_openapi::api::core::v1::Namespace;
-use kube::api::ListParams;
-use kube::{Api, ResourceExt};
+use kube::ResourceExt;
 use lictor_crds::policy::{AUDIT, ENFORCE, INTENTIONS_MODE};
 
-use crate::Result;
 use crate::checks::Check;
-use crate::cluster::{Cluster, list};
 
-/// A ServiceIntentions in audit mode is reported by its `Enforced` condition, but a namespace may have none.
-pub(super) async fn check(cluster: &Cluster) -> Result<Vec<Check>> {
-    let namespaces = list(&Api::<Namespace>::all(cluster.client.clone()), ListParams::default(), "namespaces").await?;
-    Ok(namespaces.iter().filter_map(finding).collect())
-}
-
-fn finding(namespace: &Namespace) -> Option<Check> {
+pub(super) fn finding(namespace: &Namespace) -> Option<Check> {
     let name = namespace.name_any();
     match namespace.annotations().get(INTENTIONS_MODE)?.as_str() {
         ENFORCE => None,

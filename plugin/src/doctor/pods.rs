@@ -174,7 +174,7 @@ pub(super) async fn uninjected(cluster: &Cluster) -> Result<Vec<Check>> {
     Ok(vec![Check::warning("injection", message, fix).with_command(restart_commands(&pods))])
 }
 
-fn requests_sidecar(annotations: &BTreeMap<String, String>, is_labelled: bool) -> bool {
+pub(super) fn requests_sidecar(annotations: &BTreeMap<String, String>, is_labelled: bool) -> bool {
     let wishes = REQUESTS.map(|key| annotations.get(key).and_then(|value| parse_bool(value)));
     wishes.contains(&Some(true)) || is_labelled && !wishes.contains(&Some(false))
 }

@@ -103,7 +103,8 @@ impl Inputs<'_> {
         let metrics = &row.metrics;
         let is_denied_throughout = metrics.denied > 0 && metrics.denied >= metrics.calls;
         match intention.map(|it| it.action.as_deref()) {
-            _ if row.mtls_share == 0.0 => Err("plain-text calls have no identity to allow: add the caller to the mesh"),
+            // Such a caller has no identity to allow. `traffic::plain` names it.
+            _ if row.mtls_share == 0.0 => Ok(false),
             Some(Some("allow")) => Ok(false),
             _ if target_peer(&source.service).is_some() => {
                 Err("a caller is at a peer; add its source, with `peer`, by hand")

@@ -18,7 +18,7 @@ use crate::sidecar::{UNFINISHED, workload};
 use crate::{Result, servers};
 
 /// Maximum addresses of one table that are looked up, with a request each.
-const LOOKUPS_MAX: usize = 32;
+pub(super) const LOOKUPS_MAX: usize = 32;
 
 /// The mesh name of the service that the user has written, if it has an instance or had calls in the last day.
 pub(crate) async fn resolve(client: &Client, scope: Option<Scope<'_>>, written: &str) -> Result<Option<String>> {
@@ -48,13 +48,20 @@ pub(super) async fn name_addresses(cluster: &Cluster, table: &mut Table) {
         if lookups > LOOKUPS_MAX {
             return;
         }
-        let named = addresses.iter().map(async |it| workload_at(cluster, it).await.unwrap_or_else(|| it.clone()));
+        let named =
+            addresses.iter().map(async |it| pod_at(cluster, it).await.map_or_else(|| it.clone(), |pod| describe(&pod)));
         *addresses = join_all(named).await.into_iter().collect();
     }
 }
 
-/// `KIND/NAME.NAMESPACE`. After any failure, the address itself is shown.
-async fn workload_at(cluster: &Cluster, address: &str) -> Option<String> {
+/// `KIND/NAME.NAMESPACE`, of the pod's workload if it has one.
+pub(super) fn describe(pod: &Pod) -> String {
+    let workload = workload(pod).unwrap_or_else(|| format!("pod/{}", pod.name_any()));
+    format!("{workload}.{}", pod.namespace().unwrap_or_default())
+}
+
+/// The pod that has this address. `None` after any failure too.
+pub(super) async fn pod_at(cluster: &Cluster, address: &str) -> Option<Pod> {
     let ip: IpAddr = address.parse().or_else(|_| address.parse::<SocketAddr>().map(|it| it.ip())).ok()?;
     let params = ListParams::default().fields(&format!("status.podIP={ip},{UNFINISHED}"));
     let pods = match list(&Api::<Pod>::all(cluster.client.clone()), params.clone(), "pods").await {
@@ -63,6 +70,5 @@ async fn workload_at(cluster: &Cluster, address: &str) -> Option<String> {
         }
         listed => listed,
     };
-    let pod = pods.ok()?.into_iter().find(|pod| crate::pods::has_own_address(pod, ip))?;
-    Some(format!("{}.{}", workload(&pod).unwrap_or_else(|| format!("pod/{}", pod.name_any())), pod.namespace()?))
+    pods.ok()?.into_iter().find(|pod| crate::pods::has_own_address(pod, ip))
 }

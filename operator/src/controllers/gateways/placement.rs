@@ -14,6 +14,7 @@ use super::state::State;
 use super::workload::{Login, key_secret};
 use crate::controllers::policy::snapshot::is_admin;
 use crate::controllers::service_names::{Account, NameError};
+use crate::k8s::advice::JOIN_ANY;
 use crate::k8s::assignment::holder_of;
 use crate::k8s::cache::sync_fields::ServiceKind;
 use crate::k8s::cache::{CachedNamespace, CachedService};
@@ -206,10 +207,9 @@ impl State {
         let facts = self.namespaces.get(namespace);
         let Some((id, datacenter)) = facts.and_then(|it| self.datacenters.get_key_value(it.datacenter.as_ref()?))
         else {
-            let fix = "add it to spec.inject.namespaces of one";
             return Err(Problem::new(
                 "Invalid",
-                format!("namespace {namespace} is a member of no ConsulDatacenter: {fix}"),
+                format!("namespace {namespace} is a member of no ConsulDatacenter: {JOIN_ANY}"),
             ));
         };
         let (Some(login), Some(survey)) = (&datacenter.login, &datacenter.survey) else {
@@ -225,7 +225,7 @@ impl State {
         if name == "default" {
             return Err(Problem::new("Invalid", format!("the ServiceAccount \"default\" gets no identity: {RENAME}")));
         }
-        if !facts.is_some_and(|it| spec.inject.selects(namespace, &it.labels)) && !account.is_bound(&mesh_name) {
+        if !facts.is_some_and(|it| spec.selects(namespace, &it.labels)) && !account.is_bound(&mesh_name) {
             let binding = account.binding(&[&mesh_name]);
             let fix = format!("add {binding} to spec.inject.bindings of ConsulDatacenter {id}");
             return Err(Problem::new("Invalid", format!("namespace {namespace} may use only bound names: {fix}")));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use lictor_client::encode_path;
 use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_types::intention::AUDIT_SOURCE;
 use lictor_types::namespace_wildcard::OWNER_META;
 use lictor_types::{Action, SourceIntention};
 use serde::Deserialize;
@@ -12,6 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{CLAIMS_TTL, LIMIT, Lookup, RETRY_INTERVAL, Reader};
 use crate::controllers::ReconcileError;
+use crate::controllers::policy::permissive::PERMISSIVE_OWNER;
 use crate::controllers::policy::plan::SERVICE_OWNER;
 use crate::controllers::policy::wildcards::origin;
 use crate::k8s::error::chain;
@@ -42,6 +44,11 @@ struct Intention {
 impl Intention {
     /// Whether its author has written `service`. A namespace's wildcard is listed with the names that it matches.
     fn names(self, service: &str) -> bool {
+        // Audit mode gives every Service of a namespace this source.
+        if self.source_name == AUDIT_SOURCE {
+            return false;
+        }
+
         let source =
             SourceIntention { description: self.description, ..SourceIntention::new(&self.source_name, Action::Deny) };
         let written = origin(&source, &self.destination_name);
@@ -97,11 +104,10 @@ async fn is_used(servers: &Servers, service: &str) -> Result<bool, ServerError> 
         }
     }
 
-    // The operator itself writes the defaults of a service whose port declares a protocol.
+    // The operator itself writes the defaults of a service whose port declares a protocol, or whose namespace is permissive.
     let defaults = read(servers, &format!("service-defaults/{}", encode_path(service))).await?;
-    if !defaults.is_null()
-        && !defaults["Meta"][OWNER_META].as_str().is_some_and(|owner| owner.starts_with(SERVICE_OWNER))
-    {
+    let owner = defaults["Meta"][OWNER_META].as_str().unwrap_or_default();
+    if !defaults.is_null() && !owner.starts_with(SERVICE_OWNER) && owner != PERMISSIVE_OWNER {
         return Ok(true);
     }
 
@@ -162,6 +168,8 @@ mod tests {
             (MATCHES, intention("web", "api-primary"), Usage::Used),
             (MATCHES, intention("api-primary", "db"), Usage::Used),
             (MATCHES, intention("*", "*"), Usage::Unused),
+            (MATCHES, intention(AUDIT_SOURCE, "api-primary"), Usage::Unused),
+            ("config/service-defaults/api-primary", json!({ "Meta": { OWNER_META: PERMISSIVE_OWNER } }), Usage::Unused),
             (MATCHES, json!("unreadable"), Usage::Unknown),
             ("config/service-splitter", json!([{ "Splits": [{ "Service": "api-primary" }] }]), Usage::Used),
             ("config/service-defaults/api-primary", json!({ "Protocol": "http" }), Usage::Used),

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::{BACKOFF, reference};
 use crate::controllers::lookup::{Lookup, Subject};
 use crate::controllers::service_names::Account;
+use crate::k8s::advice::how_to_join;
 use crate::k8s::cache::{CachedPod, Caches};
 use crate::k8s::error::ApiError;
 use crate::k8s::events::Events;
@@ -89,11 +90,10 @@ async fn rejection(lookup: &Lookup, caches: &Caches, pod: &CachedPod, stored: &P
     let (datacenter, spec) = (pod.datacenter.as_ref()?, stored.spec.as_ref()?);
     let datacenter = caches.datacenters.get(&datacenter.0, &datacenter.1)?;
     let namespace = caches.namespaces.get("", &pod.namespace)?;
-    if !datacenter.spec.inject.is_member(&namespace.name, &namespace.labels) {
+    if !datacenter.spec.is_member(&namespace.name, &namespace.labels) {
+        let fix = how_to_join(&datacenter.spec);
         let (namespace, datacenter) = (&namespace.name, Names::new(&datacenter).full_name());
-        return Some(format!(
-            "namespace {namespace:?} may no longer join ConsulDatacenter {datacenter}: add it to spec.inject.namespaces"
-        ));
+        return Some(format!("namespace {namespace:?} may no longer join ConsulDatacenter {datacenter}: {fix}"));
     }
     let services = SidecarSpec::of(spec)?.services;
     let subject = Subject { namespace: &pod.namespace, services: &services, needs_mode: false };

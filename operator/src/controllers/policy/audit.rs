@@ -3,41 +3,17 @@
 //!
 //! The source is stripped from each entry that is read and added to each that is written, so no other step sees it.
 
-use std::collections::BTreeSet;
-
 use lictor_crds::policy::{AUDIT, ENFORCE, INTENTIONS_MODE, Kind};
-use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_types::intention::{AUDIT_SOURCE, WILDCARD};
 use lictor_types::namespaced::split;
 use serde_json::{Value, json};
 
-use super::authorize::{Owner, Owners};
 use super::plan::Entries;
 use super::resource::{Problem, Reason, Resource};
-use super::snapshot::Snapshot;
 use super::wildcards::namespace_of;
-use super::workloads::Workloads;
 
 /// The owner of an entry that exists only for audit mode. No resource has such a name.
 pub(super) const AUDIT_OWNER: &str = "Audit mode";
-
-/// The member namespaces that are in audit mode.
-pub(super) fn namespaces<'a>(snapshot: &'a Snapshot, datacenter: &ConsulDatacenter) -> BTreeSet<&'a str> {
-    let annotated = snapshot.namespaces.values();
-    let annotated = annotated.filter(|it| it.annotations.get(INTENTIONS_MODE).is_some_and(|mode| mode == AUDIT));
-    annotated.map(|it| it.name.as_str()).filter(|name| snapshot.has_member(datacenter, name)).collect()
-}
-
-/// The mesh services of `namespaces`. A pod that merely asks for another's global name does not put it in audit mode.
-pub(super) fn services(namespaces: &BTreeSet<&str>, workloads: &Workloads, owners: &Owners) -> BTreeSet<String> {
-    let audited = workloads.mesh_services().filter(|(name, pods)| match (split(name), owners.get(*name)) {
-        (_, Some(Owner::Outside)) => false,
-        (Some((namespace, _)), _) => namespaces.contains(namespace),
-        (None, Some(Owner::Namespace(owner))) => namespaces.contains(owner.as_str()),
-        (None, None) => !pods.is_empty() && pods.iter().all(|pod| namespaces.contains(pod.namespace.as_str())),
-    });
-    audited.map(|(name, _)| name.clone()).collect()
-}
 
 /// Validates the annotation of a resource, and the sources of a ServiceIntentions, which only audit mode may omit.
 pub(super) fn validate(kind: Kind, mode: Option<&str>, spec: &Value) -> Result<(), Problem> {

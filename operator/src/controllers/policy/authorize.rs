@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::enforcement::is_gateway;
 use super::resource::{Problem, Reason, Resource};
 use super::snapshot::{Snapshot, full_name, is_admin};
+use crate::k8s::advice::how_to_join;
 
 /// Who a service name belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,10 +108,9 @@ fn check_namespace(snapshot: &Snapshot, datacenter: &ConsulDatacenter, resource:
     }
     let is_privileged = matches!(kind, Kind::AclPolicy | Kind::AclToken) || kind.is_peering();
     if !is_privileged && !snapshot.is_member(datacenter, resource) {
+        let fix = how_to_join(&datacenter.spec);
         let datacenter = full_name(datacenter);
-        let message = format!(
-            "namespace {namespace:?} is not a member of ConsulDatacenter {datacenter}: add it to spec.inject.namespaces"
-        );
+        let message = format!("namespace {namespace:?} is not a member of ConsulDatacenter {datacenter}: {fix}");
         return Err(Problem::new(Reason::NotPermitted, message));
     }
     if is_privileged || is_restricted(datacenter, resource) && !is_of_one_service(resource) {

@@ -133,7 +133,8 @@ impl Cause {
                  transparent-proxy-exclude-inbound-ports, and leave transparent-proxy-overwrite-probes on"
             ),
             Self::Permissive => {
-                "its mutualTLSMode is permissive; set it to strict in its ServiceDefaults once all callers have a sidecar"
+                "its mutualTLSMode is permissive; once all callers have a sidecar, set it to strict in its \
+                 ServiceDefaults, or remove the annotation lictor.dev/mtls from its namespace"
                     .to_owned()
             }
         }

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use lictor_client::encode_path;
-use lictor_crds::policy::Kind;
+use lictor_crds::policy::{AUDIT, INTENTIONS_MODE, Kind, MTLS_MODE, PERMISSIVE};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming, Profile};
 use lictor_runtime::transport::Boxed;
-use lictor_types::namespace_wildcard::FEATURE;
+use lictor_types::namespace_wildcard;
 use lictor_types::namespaced::join;
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 
-use super::audit;
+use super::annotated;
 use super::authorize::{Owners, depends_on_owner, is_outside};
 use super::bypass::Bypasses;
 use super::effect::{self, Evidence, needs_mesh};
@@ -25,6 +25,7 @@ use super::enforcement::SharedSurvey;
 use super::outdated_crd;
 use super::owners::OwnerLookup;
 use super::pass::{Job, Pass, Progress, split_rejection};
+use super::permissive::{self, Basis, Permissive};
 use super::plan::{self, Delete, ENTRY_KINDS, Entry, Inputs, Origin, Plan, Stored, Write};
 use super::protocols::{self, Protocols};
 use super::references::KnownServices;
@@ -133,14 +134,15 @@ impl Entries {
 
         let is_namespaced = datacenter.spec.naming() == Naming::Namespaced;
         let reads_ports = datacenter.spec.profile == Profile::Kubernetes;
-        let audited = audit::namespaces(snapshot, datacenter);
-        self.follows_workloads = is_namespaced || reads_ports || !audited.is_empty();
+        let audited = annotated::namespaces(snapshot, datacenter, INTENTIONS_MODE, AUDIT);
+        let permissive = annotated::namespaces(snapshot, datacenter, MTLS_MODE, PERMISSIVE);
+        self.follows_workloads = is_namespaced || reads_ports || !audited.is_empty() || !permissive.is_empty();
         self.cache.read(pass).await?;
         let survey = self.survey.get();
         let others = survey.services().cloned().chain(self.resumed_services(datacenter));
         let has_workloads = self.workloads.update(&self.caches, snapshot, datacenter, others).is_some();
         if self.follows_workloads && !has_workloads {
-            // An empty cache would delete every entry that comes from a wildcard, a Service or audit mode.
+            // An empty cache would delete every entry that comes from a wildcard, a Service or an annotation.
             return Ok(Progress::Done);
         }
         self.is_resumed = has_workloads && self.cache.entries.contains_key(&Kind::ServiceIntentions);
@@ -152,7 +154,8 @@ impl Entries {
         } else {
             Protocols::new()
         };
-        let audited = &audit::services(&audited, &self.workloads, &owners);
+        let audited = &annotated::services(&audited, &self.workloads, &owners);
+        let permissive = &self.permissive(pass, &permissive, &owners).await?;
         let stores_wildcards = is_namespaced && self.may_store_wildcards(pass).await?;
         let (entries, owners, services, protocols) = (&self.cache.entries, &owners, &services, &protocols);
         let mut plan = plan::plan(Inputs {
@@ -163,6 +166,7 @@ impl Entries {
             services,
             protocols,
             audited,
+            permissive,
             stores_wildcards,
         });
 
@@ -221,9 +225,56 @@ impl Entries {
         if !pass.snapshot.resources_of(pass.datacenter, ENTRY_KINDS).any(|it| has_wildcard(it)) {
             return Ok(false);
         }
-        // Earlier releases lack the endpoint.
-        let features = split_rejection(pass.servers.get::<BTreeSet<String>>("/v1/internal/features", &[]).await)?;
-        Ok(features.is_ok_and(|features| features.contains(FEATURE)))
+        all_servers_have(pass, namespace_wildcard::FEATURE).await
+    }
+
+    /// The services that the annotation of `namespaces` makes permissive. If it cannot, an Event says why.
+    async fn permissive(
+        &self,
+        pass: &Pass<'_>,
+        namespaces: &BTreeSet<&str>,
+        owners: &Owners,
+    ) -> Result<Permissive, ServerError> {
+        if namespaces.is_empty() {
+            return Ok(Permissive::none());
+        }
+
+        let obstacle = match permissive::obstacle(pass.snapshot, pass.datacenter) {
+            Some(obstacle) => obstacle,
+            None => match self.permissive_basis(pass).await? {
+                Some(basis) => {
+                    return Ok(Permissive {
+                        services: annotated::services(namespaces, &self.workloads, owners),
+                        basis,
+                    });
+                }
+                None => format!(
+                    "in a federation, and while a server is down or older than 0.7.0, it needs a Mesh with {}: true",
+                    permissive::MESH_FIELD
+                ),
+            },
+        };
+
+        let namespaces = Vec::from_iter(namespaces.iter().copied()).join(", ");
+        let note =
+            format!("the annotation {MTLS_MODE}: {PERMISSIVE} has no effect: {obstacle}; namespaces: {namespaces}");
+        let regarding = kube::Resource::object_ref(pass.datacenter, &());
+        pass.reporter.events.warning(&regarding, permissive::NOT_APPLIED, &note).await;
+        Ok(Permissive::none())
+    }
+
+    /// How the servers can be made to accept a permissive entry.
+    async fn permissive_basis(&self, pass: &Pass<'_>) -> Result<Option<Basis>, ServerError> {
+        // A secondary replicates the entry while it may have servers of two releases, which would apply it differently.
+        let federation = &pass.datacenter.spec.federation;
+        let is_federated = federation.primary.is_some() || !federation.secondaries.is_empty();
+
+        if permissive::has_exempt_entry(&self.cache.entries)
+            || !is_federated && all_servers_have(pass, lictor_types::permissive::FEATURE).await?
+        {
+            return Ok(Some(Basis::Exempt));
+        }
+        Ok(permissive::is_allowed_by_mesh(&self.cache.entries).then_some(Basis::Mesh))
     }
 
     /// The services in the stored expansions, once: their pods may be restarting while the leader changes.
@@ -405,6 +456,12 @@ impl Attempts {
     fn has_tried(&self, write: &Write<'_>) -> bool {
         self.writes.get(&(write.kind, write.target.to_owned())).is_some_and(|it| it.entry == hash(&write.entry))
     }
+}
+
+async fn all_servers_have(pass: &Pass<'_>, feature: &str) -> Result<bool, ServerError> {
+    // Earlier releases lack the endpoint.
+    let features = split_rejection(pass.servers.get::<BTreeSet<String>>("/v1/internal/features", &[]).await)?;
+    Ok(features.is_ok_and(|features| features.contains(feature)))
 }
 
 /// The user whose change causes `write`.

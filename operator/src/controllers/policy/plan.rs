@@ -16,6 +16,7 @@ use super::closing::Closing;
 use super::entry;
 use super::intentions::Intentions;
 use super::peer_sources;
+use super::permissive::{self, Basis, PERMISSIVE_OWNER, Permissive};
 use super::protocols::{Declared, Protocols};
 use super::resource::{MIGRATE_ENTRY, Problem, Reason, Resource};
 use super::snapshot::{OwnerState, Snapshot};
@@ -45,6 +46,8 @@ pub(super) struct Stored {
     pub body: Option<String>,
     /// Its `MutualTLSMode`, if it sets one.
     pub is_permissive: Option<bool>,
+    /// Set if that mode comes from the annotation of its namespace. `body` then omits it.
+    pub permissive_basis: Option<Basis>,
     /// Whether it sets a protocol that is based on HTTP.
     pub is_http: bool,
     /// Whether it has the source of audit mode, which `body` omits.
@@ -69,6 +72,8 @@ pub(super) struct Inputs<'a> {
     pub protocols: &'a Protocols,
     /// The services of the namespaces that are in audit mode.
     pub audited: &'a BTreeSet<String>,
+    /// The services of the namespaces that are permissive.
+    pub permissive: &'a Permissive,
     /// Whether the servers get `NAMESPACE_*` as it is.
     pub stores_wildcards: bool,
 }
@@ -107,6 +112,8 @@ pub(super) struct Write<'a> {
     pub wildcard: Option<&'a Resource>,
     /// Whether the entry gets the source of audit mode.
     pub is_audited: bool,
+    /// Set if the entry gets the permissive mode of its namespace.
+    pub permissive_basis: Option<Basis>,
 }
 
 /// What learns the result of a write.
@@ -147,7 +154,8 @@ impl Stored {
     pub(super) fn parse(kind: Kind, entry: &Value) -> Self {
         let meta = |key: &str| entry["Meta"][key].as_str().map(str::to_owned);
         let stripped = audit::without_source(entry);
-        let body = entry::normalize_stored(kind, stripped.as_ref().unwrap_or(entry));
+        let (without_mode, permissive_basis) = permissive::without_mode(entry).unzip();
+        let body = entry::normalize_stored(kind, stripped.as_ref().or(without_mode.as_ref()).unwrap_or(entry));
         Self {
             // A `mesh` entry has no name.
             name: entry["Name"].as_str().or(kind.fixed_name()).unwrap_or_default().to_owned(),
@@ -158,6 +166,7 @@ impl Stored {
             body,
             is_http: matches!(entry["Protocol"].as_str(), Some("http" | "http2" | "grpc")),
             is_audited: stripped.is_some(),
+            permissive_basis,
             may_have_patterns: meta(ENABLING_META).is_some(),
             is_permissive: entry["MutualTLSMode"].as_str().filter(|it| !it.is_empty()).map(|it| it == "permissive"),
         }
@@ -208,6 +217,7 @@ pub(super) fn plan(inputs: Inputs<'_>) -> Plan<'_> {
     planner.add_protocols();
     planner.add_deletes();
     planner.add_audit_mode(&audited);
+    permissive::complete(&mut planner.plan, inputs);
     planner.plan
 }
 
@@ -224,6 +234,9 @@ pub(super) fn request(datacenter: &ConsulDatacenter, write: &Write<'_>, entry: &
         SOURCE_DATACENTER: datacenter.spec.datacenter,
         OWNER: entry.owner,
     });
+    if let Some(basis) = write.permissive_basis {
+        permissive::add_mode(&mut request, basis);
+    }
     let is_pattern = |it: &Value| it["Name"].as_str().and_then(namespace_of).is_some();
     let has_pattern = is_pattern(&request) || request["Sources"].as_array().is_some_and(|it| it.iter().any(is_pattern));
     if write.kind == Kind::ServiceIntentions && has_pattern {
@@ -233,12 +246,12 @@ pub(super) fn request(datacenter: &ConsulDatacenter, write: &Write<'_>, entry: &
 }
 
 impl<'a> Inputs<'a> {
-    fn stored(&self, kind: Kind, target: &str) -> Option<&'a Stored> {
+    pub(super) fn stored(&self, kind: Kind, target: &str) -> Option<&'a Stored> {
         self.entries.get(&kind)?.get(target)
     }
 
     /// The owner of a stored entry, if this operator wrote it.
-    fn owner(&self, kind: Kind, target: &str) -> Option<&'a str> {
+    pub(super) fn owner(&self, kind: Kind, target: &str) -> Option<&'a str> {
         self.stored(kind, target)?.owner_in(self.datacenter)
     }
 
@@ -276,9 +289,20 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    fn write(&self, kind: Kind, target: &'a str, entry: Entry, origin: Origin<'a>) -> Write<'a> {
+    pub(super) fn write(&self, kind: Kind, target: &'a str, entry: Entry, origin: Origin<'a>) -> Write<'a> {
         let cas = self.stored(kind, target).map_or(0, |stored| stored.modify_index);
-        Write { kind, target, entry, cas, origin, fallback: None, closing: None, wildcard: None, is_audited: false }
+        Write {
+            kind,
+            target,
+            entry,
+            cas,
+            origin,
+            fallback: None,
+            closing: None,
+            wildcard: None,
+            is_audited: false,
+            permissive_basis: None,
+        }
     }
 
     /// The destinations in audit mode. The annotation of a service's resource overrides that of its namespace's
@@ -297,7 +321,9 @@ impl<'a> Inputs<'a> {
         for resource in resources {
             let Some(mode) = &resource.intentions_mode else { continue };
             let covered: Vec<&'a String> = match self.wildcard_namespace(resource) {
-                Some(namespace) => in_namespace(self.services, namespace).collect(),
+                Some(namespace) => {
+                    in_namespace(self.services, namespace).chain(in_namespace(self.audited, namespace)).collect()
+                }
                 None => vec![&resource.target],
             };
             for target in covered {
@@ -586,7 +612,7 @@ impl<'a> Planner<'a> {
             let is_needed = protocols.contains_key(target) || self.accepted.contains(&(kind, target));
             return if is_needed { OwnerState::Held } else { OwnerState::Moved };
         }
-        if owner == AUDIT_OWNER {
+        if owner == AUDIT_OWNER || owner == PERMISSIVE_OWNER {
             return OwnerState::Moved;
         }
         let describes = |resource: &Resource| match self.inputs.wildcard_namespace(resource) {

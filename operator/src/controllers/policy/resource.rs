@@ -19,7 +19,7 @@ use super::pruned::OwnRestriction;
 use super::references::{self, Reference};
 use super::snapshot::is_admin;
 use super::status::Status;
-use super::{audit, entry, registrations, salvage, translate};
+use super::{audit, entry, permissive, registrations, salvage, translate};
 use crate::k8s::authors::Change;
 
 /// The annotation that selects a datacenter, on a resource or on its namespace.
@@ -54,6 +54,8 @@ pub(crate) struct Resource {
     pub migrates: bool,
     /// The value of [`INTENTIONS_MODE`].
     pub intentions_mode: Option<String>,
+    /// Whether it is a Mesh that forbids permissive mTLS explicitly. An entry does not store `false`.
+    pub forbids_permissive: bool,
     /// The value of [`PEERING_VERSION`].
     pub peering_version: Option<String>,
     /// What it writes, in lower case: the name of an entry or policy, `node/id` of an instance, or `namespace/name` of
@@ -199,6 +201,7 @@ impl Resource {
             consul_datacenter: string(&spec["datacenter"]).filter(|_| kind == Kind::Registration),
             migrates: object.annotations().get(MIGRATE_ENTRY).is_some_and(|value| value == "true"),
             intentions_mode,
+            forbids_permissive: kind == Kind::Mesh && spec[permissive::MESH_FIELD] == false,
             peering_version: object.annotations().get(PEERING_VERSION).cloned(),
             target,
             desired,

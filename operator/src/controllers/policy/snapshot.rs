@@ -8,6 +8,7 @@ use lictor_crds::policy::{CONSUL_GROUP, Kind};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Mode, Secondary};
 
 use super::resource::{DATACENTER, Problem, Reason, Resource, split_id};
+use crate::k8s::advice::CREATE_DATACENTER;
 use crate::k8s::assignment::oldest_first;
 use crate::k8s::cache::CachedNamespace;
 
@@ -48,7 +49,7 @@ impl Snapshot {
     /// namespace, else the only one. A primary stands for its secondaries, which replicate what it stores.
     pub(crate) fn datacenter_for<'a>(&'a self, resource: &Resource) -> Result<&'a Arc<ConsulDatacenter>, Problem> {
         if self.datacenters.is_empty() {
-            return Err(Problem::new(Reason::NoDatacenter, "no ConsulDatacenter exists: create one"));
+            return Err(Problem::new(Reason::NoDatacenter, format!("no ConsulDatacenter exists: {CREATE_DATACENTER}")));
         }
         let namespace = self.namespaces.get(&resource.namespace);
         let named = resource.datacenter.as_ref().or_else(|| namespace?.annotations.get(DATACENTER));
@@ -112,7 +113,7 @@ impl Snapshot {
     fn admits(&self, datacenter: &ConsulDatacenter, namespace: &str) -> bool {
         let none = BTreeMap::new();
         let labels = self.namespaces.get(namespace).map_or(&none, |namespace| &namespace.labels);
-        datacenter.spec.inject.is_member(namespace, labels)
+        datacenter.spec.is_member(namespace, labels)
     }
 
     /// Whether `datacenter` syncs this kind. By default it leaves consul-k8s' CRDs to consul-k8s.

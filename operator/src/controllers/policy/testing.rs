@@ -10,6 +10,7 @@ use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::FederatedDatacenter;
 use lictor_runtime::Clock;
 use lictor_types::history::USER_PARAMETER;
+use lictor_types::permissive;
 use serde_json::{Value, json};
 
 use super::attribution::Attribution;
@@ -53,6 +54,8 @@ pub(crate) struct ServerState {
     /// The user that each write names; empty for none.
     pub users: Vec<String>,
     pub is_down: bool,
+    /// Whether a permissive entry needs the leave of the `mesh` entry, as on real servers.
+    pub checks_permissive: bool,
     /// Replaces the generated ones. No peer dials with it.
     pub peering_token: Option<String>,
     index: u64,
@@ -305,6 +308,12 @@ impl ServerState {
         if body["Protocol"] != "http" && self.needs_http(&path) {
             return refuse("L7 intentions need the protocol");
         }
+        let mesh = self.entries.get("/v1/config/mesh/mesh");
+        let allows_permissive = mesh.is_some_and(|mesh| mesh["AllowEnablingPermissiveMutualTLS"] == true)
+            || self.has_permissive_feature() && !body["Meta"][permissive::ENABLING_META].is_null();
+        if string("MutualTLSMode") == "permissive" && self.checks_permissive && !allows_permissive {
+            return refuse("cannot set MutualTLSMode=permissive");
+        }
         if string("Rules").contains("nonsense") {
             return refuse("Failed to parse ACL rules: nonsense");
         }
@@ -334,6 +343,10 @@ impl ServerState {
         let service = path.strip_prefix("/v1/config/service-defaults/");
         let intentions = service.and_then(|name| self.entries.get(&format!("/v1/config/service-intentions/{name}")));
         intentions.is_some_and(|entry| entry.to_string().contains("\"Permissions"))
+    }
+
+    fn has_permissive_feature(&self) -> bool {
+        self.entries.get("/v1/internal/features") == Some(&json!([permissive::FEATURE]))
     }
 
     fn is_at(&self, path: &str, cas: Option<u64>) -> bool {

@@ -12,6 +12,7 @@ mod federation;
 mod gateways;
 mod names;
 mod peerings;
+mod permissive;
 mod ports;
 mod protocols;
 mod stored_wildcards;

@@ -287,10 +287,8 @@ fn selection(
     }
 
     // Within the mesh, a pod that has lost its request must not lose its mTLS and its intentions too.
-    let is_member = context
-        .datacenters
-        .iter()
-        .any(|datacenter| datacenter.spec.inject.is_member(&namespace.name, &namespace.labels));
+    let is_member =
+        context.datacenters.iter().any(|datacenter| datacenter.spec.is_member(&namespace.name, &namespace.labels));
     let stays = history.had_sidecar && is_member && !is_declined;
 
     if is_requested {

@@ -2,6 +2,7 @@
 
 use super::annotations::{DATACENTER, SERVICES};
 use crate::controllers::service_names::NameError;
+use crate::k8s::advice::CREATE_DATACENTER;
 
 /// Why a pod is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,9 +14,9 @@ pub(crate) enum AdmissionError {
     )]
     NoPort { service: String },
     #[error(
-        "ServiceAccount 'default' has no identity in the mesh, because unrelated pods share it: create a ServiceAccount for this service and set spec.serviceAccountName"
+        "ServiceAccount 'default' has no identity in the mesh, because unrelated pods share it: create a ServiceAccount for this service and set spec.serviceAccountName{caveat}"
     )]
-    DefaultAccount,
+    DefaultAccount { caveat: &'static str },
     #[error(
         "spec.serviceAccountName: {0:?} is not a valid service name: use up to 63 lowercase letters, digits and dashes, \
          or bind another name and set the annotation {SERVICES}"
@@ -36,7 +37,7 @@ pub(crate) enum AdmissionError {
     StageName { stage: String, workload: String },
     #[error(transparent)]
     Name(#[from] NameError),
-    #[error("no ConsulDatacenter found: create one (see 'kubectl explain consuldatacenter.spec')")]
+    #[error("no ConsulDatacenter found: {CREATE_DATACENTER}")]
     NoDatacenter,
     #[error("ConsulDatacenter {requested:?} not found: set the annotation {DATACENTER} to one of: {there}")]
     UnknownDatacenter { requested: String, there: String },
@@ -46,10 +47,8 @@ pub(crate) enum AdmissionError {
     NotReady { datacenter: String },
     #[error("ConsulDatacenter {datacenter} hibernates, so no sidecar can start: set its spec.hibernate to false")]
     Hibernated { datacenter: String },
-    #[error(
-        "namespace {namespace:?} may not join ConsulDatacenter {datacenter}: add it to spec.inject.namespaces, select it with spec.inject.namespaceSelector, or add {binding} to spec.inject.bindings"
-    )]
-    Namespace { namespace: String, datacenter: String, binding: String },
+    #[error("namespace {namespace:?} may not join ConsulDatacenter {datacenter}: {fix}")]
+    Namespace { namespace: String, datacenter: String, fix: String },
     #[error(
         "ServiceAccount {account:?} in namespace {namespace:?} is not bound to service {service:?} in ConsulDatacenter {datacenter}: add {binding} to its spec.inject.bindings, or set the annotation {SERVICES}"
     )]

@@ -16,6 +16,7 @@ use super::upstreams::{self, Upstream};
 use super::{probes, resources, transparent};
 use crate::controllers::lookup::Observed;
 use crate::controllers::service_names::Account;
+use crate::k8s::advice::plain_text_caveat;
 use crate::k8s::container::USER_ID;
 use crate::k8s::pod_spec::{all_containers, service_account};
 
@@ -75,7 +76,7 @@ impl<'a> Injection<'a> {
         let account = Account { datacenter, namespace: &namespace.name, name: service_account(spec) };
         // Under this naming, all pods without an account of their own would be one service.
         if account.name == "default" && naming == Naming::ServiceAccount {
-            return Err(AdmissionError::DefaultAccount);
+            return Err(AdmissionError::DefaultAccount { caveat: plain_text_caveat(&datacenter.spec) });
         }
 
         let scope = (naming == Naming::Namespaced).then_some(namespace.name.as_str());

@@ -11,6 +11,7 @@ use super::error::AdmissionError;
 use super::services::{Services, is_service_name};
 use crate::controllers::lookup::Observed;
 use crate::controllers::service_names::{Account, NameError};
+use crate::k8s::advice::{how_to_join, plain_text_caveat};
 use crate::k8s::assignment::oldest_first;
 use crate::k8s::cache::CachedNamespace;
 use crate::k8s::names::Names;
@@ -39,8 +40,7 @@ pub(crate) fn choose_datacenter<'a>(
         }
     }
 
-    let is_member =
-        |datacenter: &&ConsulDatacenter| datacenter.spec.inject.is_member(&namespace.name, &namespace.labels);
+    let is_member = |datacenter: &&ConsulDatacenter| datacenter.spec.is_member(&namespace.name, &namespace.labels);
     if let Some(oldest) = candidates.iter().copied().filter(is_member).min_by(|one, other| oldest_first(one, other)) {
         return Ok(oldest);
     }
@@ -74,7 +74,7 @@ pub(super) fn qualify(
         }
         return;
     }
-    if !services.is_name_incidental || !spec.inject.selects(&namespace.name, &namespace.labels) {
+    if !services.is_name_incidental || !spec.selects(&namespace.name, &namespace.labels) {
         return;
     }
 
@@ -106,16 +106,20 @@ pub(super) fn permit(
 ) -> Result<String, AdmissionError> {
     let datacenter = account.datacenter;
     let CachedNamespace { name: namespace, labels, .. } = namespace;
-    if !datacenter.spec.inject.is_member(namespace, labels) {
-        return Err(AdmissionError::Namespace {
-            namespace: namespace.clone(),
-            datacenter: full_name(datacenter),
-            binding: account.binding(services),
-        });
+    if !datacenter.spec.is_member(namespace, labels) {
+        let mut fix = how_to_join(&datacenter.spec);
+        // The CRD rejects a binding of the ServiceAccount `default`.
+        if account.name != "default" {
+            fix += &format!(
+                "; to admit only this ServiceAccount, add {} to spec.inject.bindings",
+                account.binding(services)
+            );
+        }
+        return Err(AdmissionError::Namespace { namespace: namespace.clone(), datacenter: full_name(datacenter), fix });
     }
 
     let mut audience = Names::new(datacenter).audience();
-    let is_selected = datacenter.spec.inject.selects(namespace, labels);
+    let is_selected = datacenter.spec.selects(namespace, labels);
     let may_provide = |service: &str| account.is_bound(service) || (is_selected && service == account.name);
     // A namespace that has only bindings stays limited to them, whatever the naming.
     if is_selected && datacenter.spec.naming() != Naming::ServiceAccount {
@@ -123,7 +127,7 @@ pub(super) fn permit(
         sorted.sort_unstable();
         audience = format!("{audience}/services/{}", sorted.join(","));
     } else if account.name == "default" {
-        return Err(AdmissionError::DefaultAccount);
+        return Err(AdmissionError::DefaultAccount { caveat: plain_text_caveat(&datacenter.spec) });
     } else if let Some(service) = services.iter().find(|service| !may_provide(service)) {
         return Err(AdmissionError::Service {
             service: (*service).to_owned(),

@@ -126,7 +126,21 @@ async fn datacenter_without_a_profile_gets_a_warning_when_its_spec_is_written() 
     ] {
         let response = send(&mut routes, "/validate/datacenter", new, old).await;
         assert_eq!(response["allowed"], true);
-        assert_eq!(response["warnings"].to_string().contains("profile: Kubernetes"), warns, "{response}");
+        assert_eq!(response["warnings"].to_string().contains("apiVersion: lictor.dev/v1 "), warns, "{response}");
+    }
+}
+
+#[tokio::test]
+async fn every_change_of_the_profile_gets_a_warning() {
+    let datacenter = |profile: &str| json!({ "metadata": { "name": "dc1" }, "spec": { "profile": profile } });
+    let mut routes = routes(&Workloads::new());
+
+    for old in ["Lictor", "ConsulK8s", "Kubernetes"] {
+        for new in ["Lictor", "ConsulK8s", "Kubernetes"] {
+            let response = send(&mut routes, "/validate/datacenter", datacenter(new), datacenter(old)).await;
+            let warning = format!("spec.profile changes from {old} to {new}");
+            assert_eq!(response["warnings"].to_string().contains(&warning), old != new, "{response}");
+        }
     }
 }
 

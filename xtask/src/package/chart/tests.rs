@@ -114,4 +114,37 @@ fn confined_operator_gets_the_namespaces_of_its_bindings() {
         |value| Rendered::new(&[value]).variable("Deployment", "LICTOR_DATACENTER_NAMESPACES").map(String::from);
     assert_eq!(namespaces("--set=datacenter.name=dc1"), None);
     assert_eq!(namespaces("--set=datacenter.name=dc1,datacenterNamespaces={a,b}").unwrap(), "a,b,lictor-system");
+    assert_eq!(namespaces("--set=datacenter.create=true,datacenterNamespaces={a}").unwrap(), "a,lictor-system");
+}
+
+#[test]
+fn only_create_adds_a_profile_and_a_selector_to_the_datacenter() {
+    let label = json!({"matchLabels": {"lictor.dev/inject": "enabled"}});
+    let cases = [
+        ("--set=replicas=2", Value::Null),
+        ("--set=datacenter=null", Value::Null),
+        ("--set=datacenter.name=dc1", json!({})),
+        ("--set=datacenter.name=dc1,datacenter.create=null", json!({})),
+        ("--set=datacenter.create=true", json!({"profile": "Kubernetes", "inject": {"namespaceSelector": label}})),
+        (
+            "--set=datacenter.create=true,datacenter.spec.profile=ConsulK8s,datacenter.spec.inject.namespaces={a}",
+            json!({"profile": "ConsulK8s", "inject": {"namespaces": ["a"], "namespaceSelector": label}}),
+        ),
+        (
+            r#"--set-json=datacenter={"create":true,"spec":{"inject":{"namespaceSelector":{}}}}"#,
+            json!({"profile": "Kubernetes", "inject": {"namespaceSelector": {}}}),
+        ),
+        (
+            "--set=datacenter.create=true,datacenter.spec.membership=Listed",
+            json!({"profile": "Kubernetes", "membership": "Listed"}),
+        ),
+    ];
+
+    for (argument, expected) in cases {
+        let rendered = Rendered::new(&[argument]);
+        let datacenter = rendered.get("ConsulDatacenter");
+
+        assert_eq!(datacenter["spec"], expected, "{argument}");
+        assert!(expected.is_null() || datacenter["metadata"]["name"] == "dc1", "{argument}");
+    }
 }

@@ -150,7 +150,7 @@ pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
         "bindings": bindings,
     });
     // Servers reject every login while the file has a key that they do not know, so these appear only when they are used.
-    if let Some(selector) = &inject.namespace_selector {
+    if let Some(selector) = datacenter.spec.namespace_selector() {
         content["namespace_selector"] = json!(selector);
     }
     if datacenter.spec.naming() == Naming::Service {

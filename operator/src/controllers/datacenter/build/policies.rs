@@ -58,9 +58,10 @@ pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
         )]))),
         ..NetworkPolicyPeer::default()
     });
-    let selected = inject.namespace_selector.clone();
-    let selected =
-        selected.map(|it| NetworkPolicyPeer { namespace_selector: Some(it), ..NetworkPolicyPeer::default() });
+    let selected = datacenter.spec.namespace_selector().map(|selector| NetworkPolicyPeer {
+        namespace_selector: Some(selector.into_owned()),
+        ..NetworkPolicyPeer::default()
+    });
     // Ingress and terminating gateways run in the datacenter's namespace, which need not be a member.
     let gateways = BTreeMap::from([(OWNER_LABEL.to_owned(), datacenter.uid().unwrap_or_default())]);
     let gateways = NetworkPolicyPeer { pod_selector: Some(matching(gateways)), ..NetworkPolicyPeer::default() };

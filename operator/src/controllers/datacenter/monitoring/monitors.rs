@@ -52,8 +52,11 @@ fn proxies(datacenter: &ConsulDatacenter, also_in: Option<&str>, labels: &Value,
     let bound = inject.bindings.iter().map(|binding| binding.namespace.as_str());
     let namespaces: BTreeSet<&str> = inject.namespaces.iter().map(String::as_str).chain(bound).chain(also_in).collect();
     // A PodMonitor cannot select namespaces by label.
-    let namespace_selector =
-        if inject.namespace_selector.is_some() { json!({ "any": true }) } else { json!({ "matchNames": namespaces }) };
+    let namespace_selector = if datacenter.spec.namespace_selector().is_some() {
+        json!({ "any": true })
+    } else {
+        json!({ "matchNames": namespaces })
+    };
     // Datacenters may share a namespace. Pods that release 0.1.0 injected lack the annotation.
     let annotation = pod_meta("annotation", INJECTED_BY);
     let regex = format!("{name};.*|;({})", Vec::from_iter(namespaces).join("|"));
