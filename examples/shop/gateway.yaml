@@ -65,8 +65,6 @@ spec:
     metadata:
       labels:
         app: frontend-canary
-      annotations:
-        lictor.dev/inject: "true"
     spec:
       serviceAccountName: frontend
       containers:

@@ -2,6 +2,9 @@
 #
 #   shopper ──> frontend ──> orders ──> payments
 #                               └─────> db (TCP)
+#
+# Only the ServiceIntentions at the end are about Lictor. Each server goes on for five seconds after SIGTERM (--linger),
+# so that a rolling update loses no call without a mesh either.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -30,14 +33,12 @@ spec:
     metadata:
       labels:
         app: db
-      annotations:
-        lictor.dev/inject: "true"
     spec:
       serviceAccountName: db
       containers:
         - name: db
           image: lictor-sample:0.1.0
-          args: [db, "5432"]
+          args: [db, "5432", --linger, "5"]
           ports:
             - containerPort: 5432
           readinessProbe:
@@ -77,14 +78,12 @@ spec:
     metadata:
       labels:
         app: payments
-      annotations:
-        lictor.dev/inject: "true"
     spec:
       serviceAccountName: payments
       containers:
         - name: payments
           image: lictor-sample:0.1.0
-          args: [shop, "8080", --name, payments]
+          args: [shop, "8080", --name, payments, --linger, "5"]
           ports:
             - containerPort: 8080
           readinessProbe:
@@ -126,14 +125,12 @@ spec:
     metadata:
       labels:
         app: orders
-      annotations:
-        lictor.dev/inject: "true"
     spec:
       serviceAccountName: orders
       containers:
         - name: orders
           image: lictor-sample:0.1.0
-          args: [shop, "8080", --name, orders, --call, "http://payments", --call, "tcp://db:5432"]
+          args: [shop, "8080", --name, orders, --call, "http://payments", --call, "tcp://db:5432", --linger, "5"]
           ports:
             - containerPort: 8080
           readinessProbe:
@@ -175,14 +172,12 @@ spec:
     metadata:
       labels:
         app: frontend
-      annotations:
-        lictor.dev/inject: "true"
     spec:
       serviceAccountName: frontend
       containers:
         - name: frontend
           image: lictor-sample:0.1.0
-          args: [shop, "8080", --name, frontend, --call, "http://orders"]
+          args: [shop, "8080", --name, frontend, --call, "http://orders", --linger, "5"]
           ports:
             - containerPort: 8080
           readinessProbe:
@@ -213,8 +208,6 @@ spec:
     metadata:
       labels:
         app: shopper
-      annotations:
-        lictor.dev/inject: "true"
     spec:
       serviceAccountName: shopper
       containers:

@@ -16,6 +16,7 @@ mod capture;
 mod catalog_sync;
 mod classic_gateways;
 mod conformance;
+mod defaults;
 mod faults;
 mod federation;
 mod fleet;
@@ -164,6 +165,22 @@ fn tutorial() {
         phase("conformance", 1200, conformance::selection_passes).full_only(),
     ];
     suite::run("tutorial", CLUSTER, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn defaults() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("released", 600, defaults::released::stored_datacenters_survive_every_operation),
+        phase("revision", 900, defaults::released::servers_keep_their_revision),
+        CRDS,
+        phase("kubectl", 300, defaults::install_with_kubectl),
+        phase("label", 240, defaults::label_gives_mtls_and_default_deny),
+        phase("join", 480, defaults::join::shop_reaches_default_deny_without_a_failed_call),
+    ];
+    suite::run("defaults", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }
 
 #[test]

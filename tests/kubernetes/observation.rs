@@ -1,6 +1,6 @@
 //! Recent traffic of the tutorial's two shops: its counts, who may see it, and the intentions that follow from it.
 
-use std::{fs, time::Instant};
+use std::time::Instant;
 
 use lictor_types::{
     intention::AUDIT_SOURCE,
@@ -11,16 +11,16 @@ use serde_json::{Value, json};
 use crate::{
     Fixture,
     calls::Tally,
-    harness::{CONTROL_PLANE_NODE, Outcome, Response, parse, repository},
+    harness::{CONTROL_PLANE_NODE, Harness, Outcome, Response, parse},
     manifests::{self, DATACENTER, SYSTEM},
     plugin::{self, QUICK},
-    seconds,
+    seconds, tutorial,
 };
 
 const SHOP: &str = "shop";
 const STAGING: &str = "staging";
 /// The calls within each shop.
-const EDGES: [(&str, &str); 4] =
+pub(crate) const EDGES: [(&str, &str); 4] =
     [("shopper", "frontend"), ("frontend", "orders"), ("orders", "payments"), ("orders", "db")];
 /// From the last call until it is counted.
 const DELAY_LIMIT_SECONDS: u64 = 10;
@@ -168,16 +168,22 @@ pub(crate) fn suggested_intentions_end_audit_mode_without_a_failed_call(fixture:
 
 fn start_in_audit_mode(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
-    let file = repository().join("examples/shop/shop.yaml");
-    let shop = fs::read_to_string(&file).map_err(|error| format!("failed to read {}: {error}", file.display()))?;
     let delete = ["kubectl", "delete", "-n", STAGING, "--cascade=foreground", "deployments,serviceintentions", "--all"];
     harness.run(seconds(90), &delete)?;
     wait_for_intentions(fixture, "the intentions to be deleted", |_| false)?;
     harness.kubectl(&["annotate", "namespace", STAGING, "lictor.dev/intentions=audit"])?;
-    let workloads: Vec<_> = shop.split("\n---\n").filter(|it| !it.contains("kind: ServiceIntentions")).collect();
-    harness.kubectl(&["apply", "-n", STAGING, "-f", &harness.write("workloads.yaml", &workloads.join("\n---\n"))?])?;
+    apply_shop_without_intentions(harness, STAGING)?;
     let wait = ["kubectl", "wait", "-n", STAGING, "--for=condition=Available", "--timeout=120s", "deployment", "--all"];
     harness.run(seconds(125), &wait).map(drop)
+}
+
+pub(crate) fn apply_shop_without_intentions(harness: &Harness, namespace: &str) -> Outcome {
+    let shop = tutorial::read("examples/shop/shop.yaml")?;
+    let workloads: Vec<_> =
+        shop.split("\n---\n").filter(|object| !object.contains("kind: ServiceIntentions")).collect();
+
+    let file = harness.write("workloads.yaml", &workloads.join("\n---\n"))?;
+    harness.kubectl(&["apply", "-n", namespace, "-f", &file]).map(drop)
 }
 
 /// Waits until `is_expected` accepts the source of every intention that has its destination in `staging`.
@@ -194,7 +200,7 @@ fn wait_for_intentions(fixture: &Fixture, what: &str, is_expected: fn(&str) -> b
 }
 
 /// A service of the shop responds with 200 also if one of its own calls has failed.
-fn require_complete(tally: &Tally) -> Outcome {
+pub(crate) fn require_complete(tally: &Tally) -> Outcome {
     tally.require_no_failure()?;
     if tally.count("FAILED") == 0 {
         Ok(())
@@ -203,11 +209,11 @@ fn require_complete(tally: &Tally) -> Outcome {
     }
 }
 
-fn table(json: &str) -> Outcome<Table> {
+pub(crate) fn table(json: &str) -> Outcome<Table> {
     serde_json::from_str(json).map_err(|error| format!("no table of traffic ({error}): {json}"))
 }
 
-fn find_edge<'a>(table: &'a Table, source: &str, destination: &str) -> Outcome<&'a Row> {
+pub(crate) fn find_edge<'a>(table: &'a Table, source: &str, destination: &str) -> Outcome<&'a Row> {
     let is_edge = |row: &&Row| {
         [&row.source, &row.destination].map(|end| end.as_ref().map(|it| it.service.as_str()))
             == [Some(source), Some(destination)]

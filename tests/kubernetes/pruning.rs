@@ -98,7 +98,16 @@ fn survives(application: &Application<'_>) -> Outcome {
         return Err(format!("the datacenter is incomplete: {before:?}"));
     }
 
+    let settings = || {
+        let spec = harness.kubectl_json(&["get", "-n", SYSTEM, "consuldatacenter", name])?["spec"].take();
+        let set = harness.kubectl_json(&["get", "-n", SYSTEM, "statefulset", &format!("{name}-server")])?;
+        Outcome::Ok((spec, set["status"]["updateRevision"].clone()))
+    };
+    let unsynced = settings()?;
     let status = application.sync(&datacenter(name))?;
+    if settings()? != unsynced {
+        return Err(format!("the sync has changed the spec or the servers' revision from {unsynced:?}"));
+    }
     if status["resources"].as_array().map(Vec::len) != Some(1) {
         return Err(format!("Argo CD takes other objects for the Application's: {:#}", status["resources"]));
     }

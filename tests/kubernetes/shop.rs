@@ -89,13 +89,14 @@ fn example(file: &str) -> String {
 pub(crate) fn benchmark(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     let chart = repository().join("charts/lictor").display().to_string();
-    let (values, image) = (example("values.yaml"), LictorImage::from_env()?.helm_values()?);
+    let values = format!("datacenter.create=true,{}", LictorImage::from_env()?.helm_values()?);
     let begun = Instant::now();
     let report = |what: &str| harness.log(&format!("summary: {what}: {:.1} s", begun.elapsed().as_secs_f32()));
-    let install = ["helm", "install", "lictor", &chart, "-n", SYSTEM, "--create-namespace", "-f", &values, "--wait"];
-    harness.run(seconds(120), &[&install[..], &["--set", &image]].concat())?;
+    let install = ["helm", "install", "lictor", &chart, "-n", SYSTEM, "--create-namespace", "--set", &values, "--wait"];
+    harness.run(seconds(120), &install)?;
     report("helm install to a ready operator");
     harness.kubectl(&["create", "namespace", NAMESPACE])?;
+    harness.kubectl(&["label", "namespace", NAMESPACE, "lictor.dev/inject=enabled"])?;
     harness.kubectl(&["apply", "-n", NAMESPACE, "-f", &example("shop.yaml")])?;
     harness.run(
         seconds(125),
@@ -110,7 +111,7 @@ pub(crate) fn benchmark(fixture: &Fixture) -> Outcome {
     let transparent = |value| [("lictor.dev/inject", "true"), ("lictor.dev/transparent-proxy", value)];
     let fast = |value| [&transparent(value)[..], &[("lictor.dev/fast-start", "true")]].concat();
     let modes = [
-        ("no sidecar", &[][..]),
+        ("no sidecar", &[("lictor.dev/inject", "false")][..]),
         ("explicit upstreams", &transparent("false")),
         ("explicit upstreams, fast start", &fast("false")),
         ("transparent", &transparent("true")),

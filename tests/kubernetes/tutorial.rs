@@ -18,7 +18,7 @@ use crate::{
 
 const PAGE: &str = "docs/manual/tutorial.md";
 const MANIFEST_DIRECTORY: &str = "examples/shop/";
-const MANIFESTS: [&str; 4] = ["values.yaml", "shop.yaml", "gateway-values.yaml", "gateway.yaml"];
+const MANIFESTS: [&str; 3] = ["shop.yaml", "gateway-values.yaml", "gateway.yaml"];
 /// The cluster has no route to this file.
 const GATEWAY_API_CRDS: &str =
     "https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.6.1/standard-install.yaml";
@@ -65,9 +65,9 @@ pub(crate) fn commands_print_the_documented_output(fixture: &Fixture) -> Outcome
 /// The README's quickstart may only repeat steps of the tutorial, in order, so that this test covers it too.
 fn check_quickstart(tutorial: &[Step]) -> Outcome {
     let readme = read("README.md")?;
-    let section = readme.split("\n## ").find(|section| section.starts_with("Kubernetes quickstart"));
+    let section = readme.split("\n## ").find(|section| section.starts_with("On Kubernetes"));
     let mut remaining = tutorial.iter();
-    for step in steps(section.ok_or("README.md has no section \"Kubernetes quickstart\"")?) {
+    for step in steps(section.ok_or("README.md has no section \"On Kubernetes\"")?) {
         let has_same_output = |other: &Step| step.output.is_empty() || step.output == other.output;
         if !remaining.any(|other| other.command == step.command && has_same_output(other)) {
             return Err(format!("the quickstart in README.md differs from {PAGE} at `{}`", step.command));

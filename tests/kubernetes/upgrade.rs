@@ -65,13 +65,13 @@ pub(crate) fn install(fixture: &Fixture, release: Release) -> Outcome {
     volume_backup::take(fixture)
 }
 
-/// Follows the upgrade guide: the CRDs, the chart, and then a workload. No write fails, and no Secret changes.
+/// Follows the upgrade guide: the chart, the CRDs, and then a workload. No write fails, and no Secret changes.
 pub(crate) fn follow_the_guide(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     let secrets = secret_contents(harness)?;
     let writes = fixture.start_writes("upgrade", &[])?;
-    upgrade_crds(harness)?;
     upgrade_chart(fixture)?;
+    upgrade_crds(harness)?;
     let writes = writes.finish(&fixture.server_addresses()?)?.without_failures()?;
     harness.log(&format!("summary: upgrade: writes: {writes}, none lost"));
     wait_for_reported_version(harness)?;
@@ -96,17 +96,26 @@ pub(crate) fn follow_the_guide(fixture: &Fixture) -> Outcome {
 /// Installs the release's CRDs and chart, as the repository's history has them.
 pub(crate) fn install_chart(harness: &Harness, release: Release, helm_flags: &[&str]) -> Outcome {
     let image = images::load_release(harness, release)?;
-    let (archive, scratch) = (harness.scratch("release.tar")?, harness.scratch("")?);
-    let mut export = Command::new("git");
-    export.current_dir(repository()).args(["archive", "--prefix=release/", "--output"]).arg(&archive);
-    tools::captured(export.args([release.commit, "charts", "crds"]), seconds(30))?;
-    tools::captured(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&scratch), seconds(30))?;
-    let [crds, chart] = ["release/crds", "release/charts/lictor"].map(|path| scratch.join(path).display().to_string());
+    let directory = export(harness, release)?;
+    let [crds, chart] = ["crds", "charts/lictor"].map(|path| format!("{directory}/{path}"));
     harness.kubectl(&["apply", "--server-side", "-f", &crds])?;
     harness.wait_for_definition("consuldatacenters.lictor.dev")?;
     harness.apply(&manifests::namespace(SYSTEM))?;
     let install = ["helm", "install", RELEASE, &chart, "-n", SYSTEM, "--set", &image.helm_values()?, "--wait"];
     harness.run(seconds(150), &[&install[..], helm_flags].concat()).map(drop)
+}
+
+/// Writes the release's files to a scratch directory, and returns its path.
+pub(crate) fn export(harness: &Harness, release: Release) -> Outcome<String> {
+    let (archive, scratch) = (harness.scratch("release.tar")?, harness.scratch("")?);
+    let prefix = format!("release-{}", release.version);
+
+    let mut git = Command::new("git");
+    git.current_dir(repository()).args(["archive", &format!("--prefix={prefix}/"), "--output"]).arg(&archive);
+    tools::captured(git.arg(release.commit), seconds(30))?;
+    tools::captured(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&scratch), seconds(30))?;
+
+    Ok(scratch.join(prefix).display().to_string())
 }
 
 fn start_workloads(fixture: &Fixture) -> Outcome {

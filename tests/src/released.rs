@@ -28,6 +28,9 @@ pub const V0_5_0: Release = Release { version: "0.5.0", commit: "af011de1", vari
 /// Adds ports in intentions, writes over 1 MiB, request IDs of extended writes, and the indexes of reaped prefixes.
 pub const V0_6_0: Release = Release { version: "0.6.0", commit: "9bfdda61", variable: "LICTOR_BINARY_0_6_0" };
 
+/// From the oldest to the latest.
+pub const ALL: [Release; 6] = [V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0];
+
 impl Release {
     /// Whether the path of the binary is set.
     pub fn is_available(self) -> bool {

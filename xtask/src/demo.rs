@@ -13,10 +13,11 @@ use crate::workspace::Workspace;
 
 /// The cluster's state directory, which no test suite uses.
 const RUN: &str = "/run/lictor-kube-demo";
-const INSTALL: [&str; 5] = [
-    "helm install lictor charts/lictor -n lictor-system --create-namespace -f examples/shop/values.yaml --wait",
+const INSTALL: [&str; 6] = [
+    "helm install lictor charts/lictor -n lictor-system --create-namespace --set datacenter.create=true --wait",
     "kubectl -n lictor-system wait --for=condition=Ready consuldatacenter/dc1 --timeout=120s",
     "kubectl create namespace shop",
+    "kubectl label namespace shop lictor.dev/inject=enabled",
     APPLY,
     "kubectl -n shop wait --for=condition=Available deployment --all --timeout=120s",
 ];
@@ -30,7 +31,7 @@ const CALL_INTERVAL: Duration = Duration::from_millis(500);
 /// Starts a new cluster in place of an earlier demo's, installs the shop, and leaves it running.
 pub(crate) fn start(workspace: &Workspace) -> Result<()> {
     if let Some(reason) = kubernetes::prepare(workspace, false)? {
-        bail!("cannot start the demo: {reason}. The README's Kubernetes quickstart runs the same shop on kind");
+        bail!("cannot start the demo: {reason}. The README runs the same shop on kind");
     }
     let images = quickstart::write(workspace)?;
     run(&mut kube(workspace, "stop"))?;

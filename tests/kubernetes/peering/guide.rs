@@ -16,6 +16,7 @@ pub(super) fn commands_print_the_documented_output(east: &Harness, west: &Harnes
     let shop = repository().join("examples/shop/shop.yaml").display().to_string();
     for cluster in [east, west] {
         cluster.kubectl(&["create", "namespace", SHOP])?;
+        cluster.kubectl(&["label", "namespace", SHOP, "lictor.dev/inject=enabled"])?;
         cluster.kubectl(&["apply", "-n", SHOP, "-f", &shop])?;
     }
     for cluster in [east, west] {

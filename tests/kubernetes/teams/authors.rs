@@ -37,6 +37,7 @@ pub(crate) fn datacenter_has_only_its_authors_rights(fixture: &Fixture) -> Outco
     let token = json!({"secretName": "a", "secretNamespace": "shop", "serviceIdentities": ["a"]});
     expect(harness, "ConsulACLToken", token, Some("create secrets in the namespace shop"))?;
     expect(harness, DATACENTER, json!({"inject": {"namespaceSelector": {}}}), Some("can select any namespace"))?;
+    expect(harness, DATACENTER, json!({"membership": "Label"}), Some("set it to Listed"))?;
     expect(harness, DATACENTER, json!({"sync": {"toCatalog": {}}}), Some("in all namespaces"))?;
     expect(harness, DATACENTER, json!({"meshIssuerRef": {"name": "a"}}), Some("create certificaterequests"))?;
 
@@ -45,6 +46,18 @@ pub(crate) fn datacenter_has_only_its_authors_rights(fixture: &Fixture) -> Outco
     harness.apply(&resource(DATACENTER, existing(TEAM)))?;
     expect(harness, DATACENTER, existing("blog-staging"), None)?;
     expect(harness, DATACENTER, existing("bank"), Some("in the namespace bank"))?;
+    kubectl(&format!("delete -n {TEAM} consuldatacenter own"))?;
+
+    // Without the administrator's selector, the label would apply.
+    let selector = json!({"namespaceSelector": {"matchLabels": {"team": TEAM}}});
+    harness.apply(&resource(DATACENTER, json!({"paused": true, "membership": "Label", "inject": selector})))?;
+    expect(harness, DATACENTER, json!({"membership": "Label", "inject": selector}), None)?;
+    expect(
+        harness,
+        DATACENTER,
+        json!({"paused": true, "membership": "Label", "inject": {}}),
+        Some("set it to Listed"),
+    )?;
     kubectl(&format!("delete -n {TEAM} consuldatacenter own")).map(drop)
 }
 
