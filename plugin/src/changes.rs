@@ -12,6 +12,7 @@ use lictor_types::namespaced;
 use crate::cluster::Cluster;
 use crate::naming::Scope;
 use crate::output::OutputFlags;
+use crate::spelling::Spelling;
 use crate::tap::escape;
 use crate::{Error, Note, Report, Result, servers, viewer};
 
@@ -57,7 +58,8 @@ impl Flags {
         let mesh_name = dotted.map(|(name, namespace)| namespaced::join(namespace, name));
         let query = [("namespace", namespace), ("name", mesh_name.as_deref())];
 
-        self.show(agent, query.into_iter().filter_map(|(key, value)| Some((key, value?))).collect(), note).await
+        let query = query.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+        self.show(agent, query, &Spelling::read(agent).await, note).await
     }
 
     pub(crate) async fn run(&self, cluster: &Cluster) -> Result<Report> {
@@ -68,10 +70,16 @@ impl Flags {
             servers.selected_namespace(cluster).filter(|it| servers.is_viewer || *it != datacenter.names.namespace);
         let query =
             namespace.map(|it| ("namespace", it)).into_iter().chain(mesh_name.as_deref().map(|it| ("name", it)));
-        self.show(&servers.client, query.collect(), cluster.note).await
+        let query = query.collect();
+
+        let mut spelling = Spelling::read(&servers.client).await;
+        if Scope::new(&datacenter, cluster.namespace()).is_namespaced {
+            spelling.add_namespace(cluster.namespace());
+        }
+        self.show(&servers.client, query, &spelling, cluster.note).await
     }
 
-    async fn show(&self, client: &Client, query: Vec<(&str, &str)>, note: Note) -> Result<Report> {
+    async fn show(&self, client: &Client, query: Vec<(&str, &str)>, spelling: &Spelling, note: Note) -> Result<Report> {
         let filters = [("name", &self.name), ("actor", &self.actor), ("since", &self.since), ("until", &self.until)];
         let filters = filters.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)));
         let query =
@@ -85,16 +93,18 @@ impl Flags {
         if page.more {
             note("Earlier changes are left out: raise --limit, or set --until.");
         }
+
+        let describe = |change: &Change| text(&respelt(change, spelling));
         if !self.follow {
             if page.changes.is_empty() {
                 note("No changes. A token shows only those of the objects that it can read.");
             }
-            return self.output.render(&page, || Vec::from_iter(page.changes.iter().map(text)).join("\n"));
+            return self.output.render(&page, || Vec::from_iter(page.changes.iter().map(describe)).join("\n"));
         }
         let limit = LIMIT_MAX.to_string();
         loop {
             for change in std::mem::take(&mut page.changes) {
-                let line = self.output.stream_item(&serde_json::json!(change), || text(&change));
+                let line = self.output.stream_item(&serde_json::json!(change), || describe(&change));
                 // A closed pipe ends it, as with `head`.
                 if writeln!(std::io::stdout(), "{line}").is_err() {
                     return Ok(Report::default());
@@ -121,6 +131,32 @@ pub(crate) async fn fetch(client: &Client, query: &[(&str, &str)]) -> Result<His
         }
         Err(ClientError::Status { status: 400, body }) => Err(Error::new(body)),
         Err(error) => Err(servers::failed("read the changes")(error)),
+    }
+}
+
+/// `change` with its services as people read them. A key or an ACL policy may be named like a service, and stays.
+fn respelt(change: &Change, spelling: &Spelling) -> Change {
+    let mut change = change.clone();
+    if !change.kind.starts_with("service-") && !change.kind.ends_with("-gateway") {
+        return change;
+    }
+
+    change.name = spelling.show(&change.name);
+    for changed in &mut change.differences {
+        respell_source(changed, |source| spelling.show(source));
+    }
+    change
+}
+
+/// Replaces the name of the intention's source in a field such as `Sources[shop_web].Action`.
+pub(crate) fn respell_source(changed: &mut Difference, show: impl Fn(&str) -> String) {
+    // The field of audit mode is recognized by its source.
+    if audit_field(&changed.field).is_some() {
+        return;
+    }
+
+    if let Some((source, rest)) = changed.field.strip_prefix("Sources[").and_then(|field| field.split_once(']')) {
+        changed.field = format!("Sources[{}]{rest}", show(source));
     }
 }
 

@@ -43,6 +43,8 @@ mod rotate;
 mod run;
 mod servers;
 mod sidecar;
+#[doc(hidden)]
+pub mod spelling;
 mod status;
 pub mod tap;
 #[cfg(test)]

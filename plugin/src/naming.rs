@@ -78,9 +78,14 @@ impl<'a> Scope<'a> {
     /// Whether a source or destination in a policy resource of this namespace names exactly this service.
     pub(crate) fn refers_to(self, reference: &Value, mesh_name: &str) -> bool {
         let name = reference["name"].as_str().unwrap_or_default();
-        let named = match reference["namespace"].as_str().filter(|it| !it.is_empty()) {
-            Some(NO_NAMESPACE) => name.to_owned(),
-            namespace => self.mesh_name(name, namespace.unwrap_or(self.namespace)),
+        let namespace = reference["namespace"].as_str().filter(|namespace| !namespace.is_empty());
+
+        let named = match (namespace, name.split_once('.').filter(|_| self.is_namespaced)) {
+            (Some(NO_NAMESPACE), _) => name.to_owned(),
+            // The operator rejects a name with two namespaces.
+            (Some(namespace), Some((_, suffix))) if namespace != suffix => return false,
+            (_, Some(_)) => self.parse(name),
+            (_, None) => self.mesh_name(name, namespace.unwrap_or(self.namespace)),
         };
         named.eq_ignore_ascii_case(mesh_name)
     }
@@ -106,9 +111,12 @@ mod tests {
         for (short, full) in [("api", "shop_api"), ("api.team-b", "team-b_api"), ("db.service.consul", "db")] {
             assert_eq!((scope.parse(short).as_str(), scope.short(full).as_str()), (full, short));
             assert!(scope.refers_to(&scope.reference(full), full), "{full}");
+            assert!(scope.refers_to(&json!({"name": short}), full), "{short}");
         }
         assert_eq!((scope.parse("team-b_api").as_str(), scope.short("*").as_str()), ("team-b_api", "*"));
         assert!(!scope.refers_to(&json!({"name": "api"}), "team-b_api"));
+        assert!(!scope.refers_to(&json!({"name": "api.shop", "namespace": "blog"}), "shop_api"));
+        assert!(scope.refers_to(&json!({"name": "api.shop", "namespace": "service.consul"}), "api.shop"));
 
         let global = Scope::new(&datacenter(json!({}), json!({})), "shop");
         assert_eq!((global.parse("a.b").as_str(), global.short("a_b").as_str()), ("a.b", "a_b"));

@@ -85,6 +85,7 @@ async fn print_calls(sources: Vec<Source<'_>>, flags: &TapFlags, note: Note, out
             next = sessions.next() => next?,
         };
         flags.common.shorten_names(&mut call);
+        let proxy = flags.common.proxy_name(&proxy);
         if !write(out, &format!("{}\n", format(SystemClock.now(), &proxy, &call)))? {
             break;
         }

@@ -13,6 +13,7 @@ mod guides;
 mod issuers;
 mod machines;
 mod migration;
+mod names;
 mod peering;
 mod sockets;
 mod traffic;

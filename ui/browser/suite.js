@@ -13,6 +13,7 @@ import { aclTests } from "./acl.js";
 import { fixture } from "./fixture.js";
 import { changeTests } from "./changes.js";
 import { editorTests } from "./editor.js";
+import { nameTests } from "./names.js";
 import { peerTests } from "./peers.js";
 import { saveTests } from "./saves.js";
 import { signOnTests } from "./sign-on.js";
@@ -198,6 +199,6 @@ test("a server's view and a node's are there, and a forgotten token shows nothin
   await page.getByText("Permission denied").first().waitFor();
 });
 
-for (const define of [aclTests, topologyTests, triageTests, trafficTests, peerTests, signOnTests, changeTests, editorTests, saveTests, twinTests]) define(fixture(agent, token, () => page));
+for (const define of [aclTests, topologyTests, triageTests, trafficTests, peerTests, signOnTests, changeTests, editorTests, saveTests, twinTests, nameTests]) define(fixture(agent, token, () => page));
 
 test("nothing that people wrote was run", () => assert.deepEqual(wrong, []));

@@ -58,7 +58,7 @@ export function topologyTests({ open, get, put }) {
     await click(page, "New intention");
     await page.getByLabel("Source").fill("cart.store");
     await page.getByLabel("Destination").fill("stock.store");
-    await page.getByText("cart.store is the mesh service store_cart").waitFor();
+    await page.locator('#services option[value="store_cart"]').waitFor({ state: "attached" });
     await click(page, "Save");
     await row(page, "store_cart → store_stock").waitFor();
   });

@@ -5,6 +5,8 @@ import { AclPage } from "./acl/page";
 import { SignOnButtons, signOff } from "./acl/sign-on";
 import { ask, isDenied, Malformed, Refused, setToken, token, v1 } from "./api";
 import { forgetAnswers, useAnswer } from "./hooks";
+import { WithNames } from "./names";
+import { type Names, namesIn } from "./namespaces";
 import { ASK_TOKEN, Dialog, go, Link, Problem, useDoing } from "./parts";
 import { type Place, place, type View } from "./route";
 import { TopologyPage } from "./topology/page";
@@ -31,6 +33,9 @@ const SECTIONS: { to: View; label: string; views: View["name"][] }[] = [
   { to: { name: "servers" }, label: "Servers", views: ["servers"] },
 ];
 
+/** The views that name services. The list of services reads the namespaces itself, because it follows the catalog. */
+const NEEDS_NAMES: View["name"][] = ["service", "topology", "map", "node", "intentions", "peers", "changes"];
+
 const here = () => place(location.pathname.slice(new URL(document.baseURI).pathname.length));
 
 export function App() {
@@ -56,10 +61,6 @@ export function App() {
     history.replaceState(null, "", `${encodeURIComponent(own)}/services`);
     show(here());
   }, [dc, own]);
-  const title = titleOf(view);
-  useEffect(() => {
-    document.title = `${title} · Lictor`;
-  }, [title]);
   if (!dc) return <Problem of={problem} />;
   return (
     <>
@@ -92,7 +93,7 @@ export function App() {
       <Standstill key={visit} dc={dc} />
       <main key={JSON.stringify([visit, dc, view])}>
         <Problem of={problem} about="the datacenters" />
-        <Shown dc={dc} view={view} />
+        {NEEDS_NAMES.includes(view.name) ? <WithNames dc={dc}>{(names) => <Page dc={dc} view={view} names={names} />}</WithNames> : <Page dc={dc} view={view} names={namesIn([], [])} />}
       </main>
     </>
   );
@@ -113,11 +114,11 @@ function Standstill({ dc }: { dc: string }) {
 /** The list that a view belongs to: another datacenter has other things. */
 const section = (view: View): View => SECTIONS.find(({ views }) => views.includes(view.name))?.to ?? view;
 
-function titleOf(view: View): string {
+function titleOf(view: View, names: Names): string {
   switch (view.name) {
     case "service":
     case "topology":
-      return view.service;
+      return names.show(view.service);
     case "node":
       return view.node;
     case "key":
@@ -125,6 +126,15 @@ function titleOf(view: View): string {
     default:
       return SECTIONS.find(({ views }) => views.includes(view.name))?.label ?? view.name;
   }
+}
+
+/** A view with its title. Its address may name a service in either spelling. */
+function Page({ dc, view, names }: Place & { names: Names }) {
+  const title = titleOf(view, names);
+  useEffect(() => {
+    document.title = `${title} · Lictor`;
+  }, [title]);
+  return <Shown dc={dc} view={"service" in view ? { ...view, service: names.stored(view.service) } : view} />;
 }
 
 function Shown({ dc, view }: Place) {

@@ -87,10 +87,11 @@ async function inTurn<T>(work: () => Promise<T>): Promise<T> {
 const RETRY_MILLISECONDS = 5000;
 
 /** The answer of one moment, asked for again when `stamp` changes, and some seconds after a failure. */
-export function useOnce<T>(url: string, stamp: unknown): { data?: T; problem?: Error } {
+export function useOnce<T>(url: string | undefined, stamp: unknown): { data?: T; problem?: Error } {
   const [heard, tell] = useState<{ url?: string; data?: T; problem?: Error }>({});
   const [attempt, setAttempt] = useState(0);
   useEffect(() => {
+    if (!url) return;
     const stop = new AbortController();
     const { signal } = stop;
     let retry: ReturnType<typeof setTimeout> | undefined;
@@ -112,7 +113,7 @@ export function useOnce<T>(url: string, stamp: unknown): { data?: T; problem?: E
       clearTimeout(retry);
     };
   }, [url, stamp, attempt]);
-  return heard.url === url ? heard : { data: kept.get(url)?.data as T | undefined };
+  return heard.url === url ? heard : { data: url ? (kept.get(url)?.data as T | undefined) : undefined };
 }
 
 /** The node that leads the servers. The frame reports a failure to read the leader's address. */

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { groupByNamespace, meshName } from "./namespaces";
+import { groupByNamespace, matchesSearch, meshName, namesIn } from "./namespaces";
 
 function lines(names: string[], namespaced: string[]): string[] {
   const grouped = groupByNamespace(names.map((name) => ({ name })), new Set(namespaced));
@@ -15,6 +15,17 @@ test("namespaced services are grouped in the order of each group's first service
 test("names that merely contain an underscore stay a plain list", () => {
   expect(lines(["billing_api", "billing_db"], [])).toEqual(["billing_api", "billing_db"]);
   expect(lines([], [])).toEqual([]);
+});
+
+test("only the names of a namespace are shown with a dot", () => {
+  const { show, stored } = namesIn(["shop_api", "shop_old"], ["shop_api", "shop_old", "old.shop", "shop_alert", "my_service"]);
+  expect(["shop_api", "shop_idle", "shop_*"].map(show)).toEqual(["api.shop", "idle.shop", "*.shop"]);
+  expect(["api.shop", "shop_api", "old.shop", "service.my"].map(stored)).toEqual(["shop_api", "shop_api", "old.shop", "service.my"]);
+  for (const name of ["shop_alert", "shop_old", "my_service", "my_other", "web", "*", ""]) expect(show(name)).toBe(name);
+});
+
+test("a search accepts both spellings", () => {
+  expect(["API.shop", "shop_api", "api.blog"].map((search) => matchesSearch("service: shop_api", search))).toEqual([true, true, false]);
 });
 
 test("a dotted name is translated only if no service has it", () => {

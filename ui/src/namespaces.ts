@@ -25,6 +25,40 @@ export function groupByNamespace<T extends { name: string }>(services: T[], name
   return [...groups].flatMap(([namespace, lines]) => [{ heading: namespace || "No namespace", count: lines.length }, ...lines]);
 }
 
+/** `NAME.NAMESPACE` for `NAMESPACE_NAME`. */
+export const dotted = (name: string): string => name.replace(/^([^_]+)_([^_]+)$/, "$2.$1");
+
+/** `NAMESPACE_NAME` for `NAME.NAMESPACE`. */
+export const undotted = (name: string): string => name.replace(/^([^.]+)\.([^.]+)$/, "$2_$1");
+
+/** Whether `text` has what was searched for, with a service in either spelling. */
+export function matchesSearch(text: string, search: string): boolean {
+  const lower = search.toLowerCase();
+  return [lower, undotted(lower)].some((spelling) => text.toLowerCase().includes(spelling));
+}
+
+/** Translates between mesh names and the names that people read. */
+export interface Names {
+  show: (meshName: string) => string;
+  stored: (written: string) => string;
+}
+
+/**
+ * The names in a catalog of `registered` services, of which some are `namespaced`. A service of such a namespace need not have a
+ * pod. A machine's service keeps its name, whichever spelling it resembles. The commands follow the same rules.
+ */
+export function namesIn(namespaced: readonly string[], registered: readonly string[]): Names {
+  const namespaces = new Set(namespaced.map((name) => name.split("_")[0]));
+  const globalNames = new Set(registered);
+  for (const name of namespaced) globalNames.delete(name);
+
+  const show = (name: string): string => {
+    const isTaken = globalNames.has(name) || globalNames.has(dotted(name));
+    return namespaces.has(name.split("_")[0]) && !isTaken ? dotted(name) : name;
+  };
+  return { show, stored: (written) => (show(undotted(written)) === written ? undotted(written) : written) };
+}
+
 /** What a typed service name stands for, and the warning to show with it. */
 export interface Spelling {
   name: string;
@@ -42,7 +76,7 @@ export function meshName(written: string, registered: readonly string[]): Spelli
   const [, name, namespace] = /^([^.]+)\.([^.]+)(?:\.svc(?:\..*)?)?$/.exec(written) ?? [];
   const joined = `${namespace}_${name}`;
   if (namespace && registered.some((service) => service.startsWith(`${namespace}_`))) {
-    return { name: joined, warning: `${written} is the mesh service ${joined}, so that name is used.` };
+    return { name: joined };
   }
 
   const namespaced = registered.filter((service) => service.includes("_"));
@@ -53,5 +87,6 @@ export function meshName(written: string, registered: readonly string[]): Spelli
 
 /** Whether a stored intention names a service in a spelling that matches no call. */
 export function isMisspelt(stored: string, registered: readonly string[]): boolean {
-  return meshName(stored, registered).warning !== undefined;
+  const { name, warning } = meshName(stored, registered);
+  return name !== stored || warning !== undefined;
 }

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use lictor_client::{ClientError, encode_path};
+use lictor_plugin::spelling::Spelling;
 use lictor_proxy_config::intentions::{ListedIntention, from_listing};
 use lictor_types::SourceIntention;
-use lictor_types::intention::decide;
+use lictor_types::intention::{AUDIT_SOURCE, decide};
 use lictor_types::intention_ports::{self, PortSelector};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -175,9 +176,34 @@ impl IntentionJson {
         }
     }
 
-    fn shown(&self) -> String {
-        format!("{} => {} ({})", self.source(), self.destination(), self.says())
+    /// The intention as people read it. The result is never sent to an agent.
+    fn readable(&self, spelling: &Spelling) -> Self {
+        let mut readable = self.clone();
+        readable.destination_name = spelling.show(&self.destination_name);
+
+        // Audit mode is stored as the denial of a reserved source.
+        if self.source_name == AUDIT_SOURCE && self.action == "deny" {
+            readable.source_name = "(unmatched)".to_owned();
+            readable.action = "audit mode".to_owned();
+        } else {
+            readable.source_name = spelling.show(&self.source_name);
+        }
+        readable
     }
+
+    fn shown(&self, spelling: &Spelling) -> String {
+        let readable = self.readable(spelling);
+        format!("{} => {} ({})", readable.source(), readable.destination(), readable.says())
+    }
+}
+
+/// How the services of `intentions` are printed. It makes no request unless a name may have a namespace.
+async fn read_spelling(api: &Api, intentions: &[IntentionJson]) -> Spelling {
+    let may_have_namespace = intentions
+        .iter()
+        .any(|intention| intention.source_name.contains('_') || intention.destination_name.contains('_'));
+
+    if may_have_namespace { Spelling::read(api.client()).await } else { Spelling::default() }
 }
 
 fn in_namespace(namespace: &str, name: &str) -> String {
@@ -242,7 +268,7 @@ async fn check(api: &Api, flags: &PairFlags) -> Result<Output, Failure> {
         audited: bool,
     }
 
-    let mut names = ServiceNames::read(api).await;
+    let mut names = ServiceNames::read(api).await.with_spelling(api).await;
     let (source, destination) = (names.resolve(&flags.source), names.resolve(&flags.destination));
     let Checked { allowed, audited } = api
         .get("/v1/connect/intentions/check", &[("source", &source), ("destination", &destination)])
@@ -283,7 +309,7 @@ async fn deciding_source(api: &Api, source: &str, destination: &str) -> Option<S
 
 async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
     let mut rows = intentions_of(flags).map_err(Failure::because("Error"))?;
-    let mut names = ServiceNames::read(api).await;
+    let mut names = ServiceNames::read(api).await.with_spelling(api).await;
     for row in &mut rows {
         row.confine();
         row.source_name = names.resolve(&row.source_name);
@@ -305,20 +331,22 @@ async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
             return Err(Failure::new(format!(
                 "Error creating intention {:?}: one with the same source and destination already exists; use -replace \
                  to overwrite it",
-                row.shown()
+                row.shown(names.spelling())
             )));
         }
         let is_allow = row.action == "allow" || !row.ports.is_empty() && row.port_permissions.is_empty();
         if is_allow && requires_jwt(api, &row.destination_name).await {
+            let readable = row.readable(names.spelling());
+            let (source, destination) = (readable.source(), readable.destination());
             let fix = "to require one, write its service-intentions entry with JWT again, and with this source";
             warnings.push(format!("{source} needs no JWT, although intentions of {destination} require one; {fix}"));
         }
         warnings.extend(owner_warning(api, KIND, &row.destination_name).await);
         set(api, row, before.as_ref(), &query)
             .await
-            .map_err(Failure::because(format!("Error creating intention {:?}", row.shown())))?;
+            .map_err(Failure::because(format!("Error creating intention {:?}", row.shown(names.spelling()))))?;
         if before.is_none() {
-            lines.push(format!("Created: {}", row.shown()));
+            lines.push(format!("Created: {}", row.shown(names.spelling())));
         }
     }
     Ok(names.report(Output::lines(lines)).with_warnings(warnings))
@@ -407,8 +435,10 @@ async fn get(api: &Api, flags: &ChosenFlags) -> Result<Output, Failure> {
     let Some(row) = found else {
         return Err(Failure::new(format!("Intention not found with {named}")));
     };
+    let row = row.readable(&read_spelling(api, std::slice::from_ref(&row)).await);
+
     let mut rows = vec![["Source:".to_owned(), row.source()], ["Destination:".to_owned(), row.destination()]];
-    let permissions = [row.permissions, row.port_permissions].concat();
+    let permissions = Vec::from_iter(row.permissions.into_iter().chain(row.port_permissions).map(with_jwt_field));
     let action = if row.ports.is_empty() || !permissions.is_empty() { row.action } else { "allow".to_owned() };
     let ports = intention_ports::describe(&row.ports);
     let optional = [("Action:", action), ("Ports:", ports), ("ID:", row.id), ("Description:", row.description)];
@@ -423,6 +453,21 @@ async fn get(api: &Api, flags: &ChosenFlags) -> Result<Output, Failure> {
     Ok(Output::lines(lines))
 }
 
+/// Moves the JWTs that a permission requires from the header conditions that store them into the field `JWT`.
+fn with_jwt_field(mut permission: Value) -> Value {
+    let Ok(stored) = serde_json::from_value(permission["HTTP"].clone()) else { return permission };
+    let (conditions, requirements) = lictor_types::intention_jwt::split(&stored);
+
+    permission["JWT"] = match &requirements[..] {
+        [] => return permission,
+        [only] => serde_json::json!(only),
+        // The entry's requirement and the permission's own must both hold.
+        all => serde_json::json!(all),
+    };
+    permission["HTTP"] = serde_json::json!(conditions);
+    permission
+}
+
 async fn list(api: &Api, format: Format) -> Result<Output, Failure> {
     let response: Value =
         api.get(ALL, &[]).await.map_err(Failure::because("Failed to retrieve the intentions list"))?;
@@ -434,10 +479,13 @@ async fn list(api: &Api, format: Format) -> Result<Output, Failure> {
     if intentions.is_empty() {
         return Ok(Output::remark("There are no intentions.").with_code(NONE));
     }
+
+    let spelling = read_spelling(api, &intentions).await;
     let mut rows = vec![["ID", "Source", "Action", "Destination", "Precedence"].map(str::to_owned)];
     rows.extend(
         intentions
-            .into_iter()
+            .iter()
+            .map(|row| row.readable(&spelling))
             .map(|row| [row.id.clone(), row.source(), row.says(), row.destination(), row.precedence.to_string()]),
     );
     Ok(Output::lines(columns(&rows, LIST_GAP)))
@@ -468,7 +516,9 @@ async fn matching(api: &Api, flags: &MatchFlags) -> Result<Output, Failure> {
     }
     let matched: BTreeMap<String, Vec<IntentionJson>> =
         Deserialize::deserialize(response).map_err(Failure::because("Error matching the connection"))?;
-    Ok(Output::lines(matched.values().flatten().map(IntentionJson::shown)))
+    let matched = Vec::from_iter(matched.into_values().flatten());
+    let spelling = read_spelling(api, &matched).await;
+    Ok(Output::lines(matched.iter().map(|intention| intention.shown(&spelling))))
 }
 
 #[cfg(test)]
@@ -528,7 +578,8 @@ mod tests {
 
         let output = create(&fake.api(), &flags).await.unwrap();
 
-        assert!(output.remark.contains("shop_orders") && output.remark.contains("shop_db"), "{}", output.remark);
+        assert_eq!(output.remark, "");
+        // No instance in this catalog has the meta of a namespace.
         assert_eq!(text(output), "Created: shop_orders => shop_db (deny)\n");
         delete(&fake.api(), &chosen(&["orders.shop", "db.shop"])).await.unwrap();
     }
@@ -617,6 +668,21 @@ mod tests {
         assert_eq!(text(created), "Created: web => api (allow at http, 9102)\n");
         let body: Value = serde_json::from_str(&fake.last_body()).unwrap();
         assert_eq!(serde_json::json!([body["Action"], body["Ports"]]), serde_json::json!(["", ["http", 9102]]));
+    }
+
+    #[test]
+    fn jwt_is_shown_as_a_field_and_not_as_a_header() {
+        let requirement = serde_json::json!({"Providers": [{"Name": "okta"}]});
+        let header = serde_json::json!([
+            {"Name": "x-lictor-jwt", "Exact": requirement.to_string()},
+            {"Name": "x-lictor-jwt", "Present": true, "Invert": true},
+        ]);
+
+        let shown =
+            with_jwt_field(serde_json::json!({"Action": "allow", "HTTP": {"PathPrefix": "/", "Header": header}}));
+
+        assert_eq!(shown["JWT"], requirement);
+        assert!(!shown.to_string().contains("x-lictor-jwt"), "{shown}");
     }
 
     #[tokio::test]

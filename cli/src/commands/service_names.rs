@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use lictor_plugin::spelling::Spelling;
 use lictor_types::intention::AUDIT_SOURCE;
 use lictor_types::namespaced::{join, split};
 use serde::de::IgnoredAny;
@@ -14,6 +15,7 @@ use crate::output::Output;
 /// The names in the catalog, and the warnings about those that a command was given.
 pub(super) struct ServiceNames {
     registered: Vec<String>,
+    spelling: Spelling,
     warnings: Vec<String>,
 }
 
@@ -21,7 +23,20 @@ impl ServiceNames {
     /// Reads the catalog. Without access to it, every name is taken as it is written.
     pub(super) async fn read(api: &Api) -> Self {
         let listed = api.get::<BTreeMap<String, IgnoredAny>>("/v1/catalog/services", &[]).await;
-        Self { registered: listed.unwrap_or_default().into_keys().collect(), warnings: Vec::new() }
+        let registered = listed.unwrap_or_default().into_keys().collect();
+        Self { registered, spelling: Spelling::default(), warnings: Vec::new() }
+    }
+
+    /// Makes [`Self::spelling`] and the warnings use `NAME.NAMESPACE`, for a command that accepts it.
+    pub(super) async fn with_spelling(mut self, api: &Api) -> Self {
+        if self.registered.iter().any(|name| split(name).is_some()) {
+            self.spelling = Spelling::read(api.client()).await;
+        }
+        self
+    }
+
+    pub(super) fn spelling(&self) -> &Spelling {
+        &self.spelling
     }
 
     /// The mesh name for `written`, for a command that only reads. It makes no request for a name without a dot.
@@ -33,22 +48,21 @@ impl ServiceNames {
         Self::read(api).await.translation(written).unwrap_or_else(|| written.to_owned())
     }
 
-    /// The mesh name for `written`. Warns if it differs, or if the user seems to mean another service.
+    /// The mesh name for `written`. Warns if the user seems to mean another service.
     pub(super) fn resolve(&mut self, written: &str) -> String {
-        let Some(mesh_name) = self.translation(written) else {
-            self.check(written);
-            return written.to_owned();
-        };
+        if let Some(mesh_name) = self.translation(written) {
+            return mesh_name;
+        }
 
-        self.warnings.push(format!("{written} is the mesh service {mesh_name}, so that name is used"));
-        mesh_name
+        self.check(written);
+        written.to_owned()
     }
 
     /// Warns if `written`, which is stored as it is, matches no service although another spelling would.
     pub(super) fn check(&mut self, written: &str) {
         let meant = self.alternatives(written);
         if !meant.is_empty() {
-            let meant = meant.join(" or ");
+            let meant = Vec::from_iter(meant.iter().map(|name| self.spelling.show(name))).join(" or ");
             self.warnings.push(format!("no service is named {written}, so it matches no call; did you mean {meant}?"));
         }
     }
@@ -99,9 +113,9 @@ mod tests {
     #[test]
     fn dotted_name_is_translated_only_if_no_service_has_it() {
         for (written, mesh_name, warning) in [
-            ("db.shop", "shop_db", "db.shop is the mesh service shop_db"),
-            ("db.shop.svc.cluster.local", "shop_db", "is the mesh service shop_db"),
-            ("idle.shop", "shop_idle", "is the mesh service shop_idle"),
+            ("db.shop", "shop_db", ""),
+            ("db.shop.svc.cluster.local", "shop_db", ""),
+            ("idle.shop", "shop_idle", ""),
             ("web.blog", "web.blog", "did you mean blog_web?"),
             ("db", "db", "did you mean shop_db or audit_db?"),
             ("shop_db", "shop_db", ""),
@@ -111,7 +125,7 @@ mod tests {
             ("*", "*", ""),
         ] {
             let registered = ["shop_db", "audit_db", "legacy.shop", "shop_legacy"].map(str::to_owned).into();
-            let mut names = ServiceNames { registered, warnings: Vec::new() };
+            let mut names = ServiceNames { registered, spelling: Spelling::default(), warnings: Vec::new() };
 
             assert_eq!(names.resolve(written), mesh_name);
             let warnings = names.warnings.concat();

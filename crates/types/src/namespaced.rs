@@ -16,6 +16,12 @@ pub fn split(mesh_name: &str) -> Option<(&str, &str)> {
     (!namespace.is_empty() && !name.is_empty() && !name.contains(SEPARATOR)).then_some((namespace, name))
 }
 
+/// Returns `NAME.NAMESPACE`, which people read and write, or `mesh_name` itself if it has no namespace.
+#[doc(hidden)]
+pub fn dotted(mesh_name: &str) -> String {
+    split(mesh_name).map_or_else(|| mesh_name.to_owned(), |(namespace, name)| format!("{name}.{namespace}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_crds::policy::Kind;
-use lictor_crds::v1alpha1::{ConsulDatacenter, Decision, Profile};
+use lictor_crds::v1alpha1::{ConsulDatacenter, Decision, Naming, Profile};
 use lictor_peering::mesh::{target_datacenter, target_peer};
 use lictor_proxy_config::guards::{AUTHORIZER_NEEDS_HTTP, Authorizer, AuthorizerTarget, Guards};
 use lictor_types::intention::WILDCARD;
-use lictor_types::namespaced::split;
+use lictor_types::namespaced::{dotted, split};
 use serde_json::Value;
 
 use super::input::Input;
@@ -37,6 +37,11 @@ impl<'a> Mesh<'a> {
         std::ptr::eq(self.datacenter, datacenter)
     }
 
+    /// `mesh_name` as a finding prints it.
+    pub(super) fn shown(&self, mesh_name: &str) -> String {
+        if self.datacenter.spec.naming() == Naming::Namespaced { dotted(mesh_name) } else { mesh_name.to_owned() }
+    }
+
     /// Records an accepted resource.
     pub(super) fn store(&mut self, resource: &Resource) {
         let body = resource.body().and_then(|body| body.parse().ok());
@@ -59,6 +64,7 @@ impl<'a> Mesh<'a> {
         let field = resource.desired.as_ref().ok().and_then(|desired| desired.http_field.as_ref());
         if let Some(field) = field.filter(|_| resource.kind != Kind::ServiceResolver && !self.is_http(resource, input))
         {
+            let service = self.shown(service);
             warnings.push(format!("{field}: needs a ServiceDefaults that gives {service:?} an HTTP protocol"));
         }
         if self.field(resource.kind, service, "/MutualTLSMode") == Some("permissive") && !self.allows_permissive() {
@@ -83,6 +89,7 @@ impl<'a> Mesh<'a> {
                 _ => self.denies_all_by_default(name),
             };
             is_denied.then(|| {
+                let name = self.shown(name);
                 format!(
                     "no intention allows the calls to the authorizer {name:?}, so all requests are denied: {ALLOW_FIX}"
                 )
@@ -136,6 +143,7 @@ impl<'a> Mesh<'a> {
         let referenced = desired.references.iter().filter(|reference| !is_routed(reference)).map(Reference::service);
         for name in referenced.chain(authorizers.clone().filter(|name| !has_routes(name))) {
             if !name.ends_with(WILDCARD) && !self.observed.claims.contains_key(name) {
+                let name = self.shown(name);
                 lines.push(format!("whether {name:?} of {owner} exists: its workload is not in the input"));
             }
         }
@@ -147,6 +155,7 @@ impl<'a> Mesh<'a> {
             } else {
                 continue;
             };
+            let name = self.shown(name);
             lines.push(format!("whether the authorizer {name:?} of {owner} accepts calls: {cause}"));
         }
 
@@ -170,12 +179,15 @@ impl<'a> Mesh<'a> {
         let warning = |service: &str| {
             let caller = match resource.kind {
                 Kind::IngressGateway if service == WILDCARD && self.mentions(gateway) => return None,
-                Kind::IngressGateway if self.denies_by_default(gateway, service) => format!("{gateway:?}"),
+                Kind::IngressGateway if self.denies_by_default(gateway, service) => {
+                    format!("{:?}", self.shown(gateway))
+                }
                 Kind::TerminatingGateway if service != WILDCARD && self.denies_all_by_default(service) => {
                     "anyone".to_owned()
                 }
                 _ => return None,
             };
+            let service = self.shown(service);
             Some(format!("no intention allows {caller} to call {service:?}, so the calls are denied: {ALLOW_FIX}"))
         };
         services.collect::<BTreeSet<_>>().into_iter().filter_map(warning).collect()

@@ -207,7 +207,7 @@ fn intention_of_one_namespace_covers_no_call_of_another() {
         let intentions = resource("ServiceIntentions", &format!("{{destination: {{name: api}}, sources: [{source}]}}"));
         datacenter("profile: Kubernetes") + &caller + &meshed("api", "", "") + &intentions
     };
-    assert_worst(&all("{name: '*', action: allow}"), Warning, "\"blog_web\" to call its upstream \"shop_api\"");
+    assert_worst(&all("{name: '*', action: allow}"), Warning, "\"web.blog\" to call its upstream \"api.shop\"");
     assert_all_work(&all("{name: '*', namespace: blog, action: allow}"));
 }
 

@@ -180,6 +180,8 @@ fn denied_upstreams(mesh: &Mesh<'_>, member: &Member<'_>) -> impl Iterator<Item 
         let is_denied =
             move |it: &&String| mesh.observed.claims.contains_key(*it) && mesh.denies_by_default(caller, it);
         member.upstreams.iter().filter(is_denied).map(move |upstream| {
+            let caller = mesh.shown(caller);
+            let upstream = mesh.shown(upstream);
             format!(
                 "no intention allows {caller:?} to call its upstream {upstream:?}, so the calls are denied: {ALLOW_FIX}"
             )

@@ -6,9 +6,10 @@ use clap::{Args, ValueEnum};
 use lictor_client::Client;
 use lictor_proxy::telemetry::Call;
 use lictor_proxy::telemetry::tap::Filter;
-use lictor_types::namespaced::split;
+use lictor_types::namespaced::{dotted, split};
 use lictor_types::traffic::Direction;
 
+use crate::spelling::Spelling;
 use crate::traffic::names;
 
 /// The flags of `tap`.
@@ -75,6 +76,9 @@ pub struct CommonFlags {
     /// The namespace of the tapped pods, if their mesh names have one.
     #[arg(skip)]
     pub(super) namespace: Option<String>,
+    /// How names are printed without such a namespace.
+    #[arg(skip)]
+    spelling: Spelling,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -99,8 +103,13 @@ enum Format {
 
 impl CommonFlags {
     /// Replaces each `NAME.NAMESPACE` that `agent` knows by its mesh name. A tap also works without recent traffic.
+    /// Also reads which names are printed in that spelling.
     #[doc(hidden)]
     pub async fn resolve_names(&mut self, agent: &Client) {
+        if !self.is_json() {
+            self.spelling = Spelling::read(agent).await;
+        }
+
         for name in [&mut self.from, &mut self.to].into_iter().flatten().filter(|name| name.contains('.')) {
             if let Ok(Some(mesh_name)) = names::resolve(agent, None, name).await {
                 *name = mesh_name;
@@ -110,11 +119,24 @@ impl CommonFlags {
 
     /// Writes the services of `call` as `edges` does. JSON has mesh names.
     pub(super) fn shorten_names(&self, call: &mut Call) {
-        let Some(own) = self.namespace.as_ref().filter(|_| !self.is_json()) else { return };
+        if self.is_json() {
+            return;
+        }
+
         for service in [&mut call.source, &mut call.destination] {
-            if let Some((namespace, name)) = split(service) {
-                *service = if namespace == own { name.to_owned() } else { format!("{name}.{namespace}") };
-            }
+            *service = match (self.namespace.as_deref(), split(service)) {
+                (Some(own), Some((namespace, name))) if namespace == own => name.to_owned(),
+                (Some(_), _) => dotted(service),
+                (None, _) => self.spelling.show(service),
+            };
+        }
+    }
+
+    /// The name of a proxy, `NODE/ID` or a pod's, as it is printed. In a pod, the ID is the service's mesh name.
+    pub(super) fn proxy_name(&self, proxy: &str) -> String {
+        match proxy.split_once('/') {
+            Some((node, id)) => format!("{node}/{}", self.spelling.show(id)),
+            None => proxy.to_owned(),
         }
     }
 

@@ -38,7 +38,11 @@ impl Trace<'_> {
             })
         };
         let line = |change: &Change| {
-            let difference = changes::difference(change.differences.iter().find(|it| is_decisive(&it.field))?);
+            let mut decisive = change.differences.iter().find(|changed| is_decisive(&changed.field))?.clone();
+            if self.scope.is_namespaced {
+                changes::respell_source(&mut decisive, lictor_types::namespaced::dotted);
+            }
+            let difference = changes::difference(&decisive);
             let line = format!("changed at {} by {}: {difference}", change.time, changes::actor(&change.actor));
             Some(format!("\n{}", escape(&line)))
         };

@@ -48,8 +48,8 @@ impl Trace<'_> {
             return Ok(check.with_manifest(&manifest::amend(self.datacenter, resource, &[allow])));
         }
         // The operator expands a namespace's wildcard into an entry for each service.
-        let may_be_expanded =
-            self.scope.is_namespaced && resources.iter().any(|it| it.data["spec"]["destination"]["name"] == "*");
+        let mut written = resources.iter().filter_map(|resource| resource.data["spec"]["destination"]["name"].as_str());
+        let may_be_expanded = self.scope.is_namespaced && written.any(|name| name == "*" || name.starts_with("*."));
         // A new resource would not take over an entry that was written through the API.
         if has_entry && !may_be_expanded {
             let create = format!("run -- intention create -replace {} {destination}", allow.arguments());

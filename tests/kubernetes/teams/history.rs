@@ -16,7 +16,7 @@ pub(crate) fn changes_name_the_user(fixture: &Fixture) -> Outcome {
     // No pod runs this service.
     let defaults = || manifests::config("ServiceDefaults", BLOG, "archive", json!({"protocol": "http"}));
     harness.apply_as(BLOG, [defaults()])?;
-    harness.log(&shows(&of_blog, "create service-defaults blog_archive  by blog ")?);
+    harness.log(&shows(&of_blog, "create service-defaults archive.blog  by blog ")?);
     let patch = r#"{"spec":{"protocol":"grpc"}}"#;
     let as_ann = ["--as=ann@example.com", "--as-group=system:masters"];
     harness.kubectl(
@@ -24,8 +24,8 @@ pub(crate) fn changes_name_the_user(fixture: &Fixture) -> Outcome {
     )?;
     shows(&format!("archive --actor ann {of_blog}"), "Protocol: http -> grpc")?;
     harness.as_team(BLOG, "delete servicedefaults --all")?;
-    let all = shows(&of_blog, "delete service-defaults blog_archive  by blog ")?;
-    if all.contains("shop_") {
+    let all = shows(&of_blog, "delete service-defaults archive.blog  by blog ")?;
+    if all.contains("shop_") || all.contains(".shop ") {
         return Err(format!("{BLOG} sees a change of {SHOP}: {all}"));
     }
     plugin::check(harness, &format!("changes -n {SHOP} --as {BLOG}"), 1, "failed to view the namespace shop")?;

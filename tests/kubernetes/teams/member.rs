@@ -28,7 +28,7 @@ pub(crate) fn opens_only_its_own_service(fixture: &Fixture) -> Outcome {
     harness.wait_for_response(&shopper, "http://payments", "payments on payments-")?;
 
     let changes = format!("changes payments -n {TEAM} --as {TEAM}");
-    let record = format!("update service-intentions {TEAM}_payments  by {TEAM} ");
+    let record = format!("update service-intentions payments.{TEAM}  by {TEAM} ");
     harness.eventually("the team's change", seconds(30), || plugin::check(harness, &changes, 0, &record))?;
 
     let mut foreign = manifests::allow(TEAM, "foreign", &["shopper"]);

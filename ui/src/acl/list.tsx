@@ -2,6 +2,7 @@
 
 import { v1 } from "../api";
 import { useAnswer, useSearch } from "../hooks";
+import { matchesSearch } from "../namespaces";
 import { Chips, Link, Nothing, Rows, Search } from "../parts";
 import { AclError } from "./error";
 import { ACL_TITLES, type AclResource } from "./resource";
@@ -12,7 +13,7 @@ export function AclList<T>({ dc, resource }: { dc: string; resource: AclResource
   const { answer, data, problem } = useAnswer<T[]>(v1(dc, ["acl", kind]));
   const rows = (data ?? [])
     .map((object) => ({ id: resource.id(object), name: resource.name(object), ...resource.summary(object) }))
-    .filter(({ id, name, detail, badges }) => [id, name, detail, ...badges].join("\n").toLowerCase().includes(query.toLowerCase()))
+    .filter(({ id, name, detail, badges }) => matchesSearch([id, name, detail, ...badges].join("\n"), query))
     .sort((a, b) => a.name.localeCompare(b.name));
   return (
     <>

@@ -1,5 +1,7 @@
 /** The topology tab of a service. */
 
+import { ServiceName, useNames } from "../names";
+import type { Names } from "../namespaces";
 import { Link, Problem } from "../parts";
 import { ServiceTabs } from "../views/service-tabs";
 import type { Connection, Connections, Decision } from "./connections";
@@ -22,7 +24,9 @@ export function TopologyPage({ dc, service }: { dc: string; service: string }) {
   return (
     <>
       <header class="head">
-        <h1>{service}</h1>
+        <h1>
+          <ServiceName of={service} />
+        </h1>
       </header>
       <ServiceTabs dc={dc} service={service} current="topology" />
       <Problem of={error} />
@@ -39,24 +43,26 @@ export function TopologyPage({ dc, service }: { dc: string; service: string }) {
   );
 }
 
-function displayName({ name, peer }: Connection): string {
-  if (peer) return `${name === "*" ? "All services" : name} of peer ${peer}`;
-  return name === "*" ? "All other services" : name;
+function displayName({ name, peer }: Connection, { show }: Names): string {
+  if (peer) return `${name === "*" ? "All services" : show(name)} of peer ${peer}`;
+  return name === "*" ? "All other services" : show(name);
 }
 
 const nodeId = (side: string, { dc, peer, name }: Connection) => JSON.stringify([side, dc, peer, name]);
 
 function ConnectionGraph({ dc, service, connections }: { dc: string; service: string; connections: Connections }) {
   const { downstreams, upstreams } = connections;
+  const names = useNames();
+  const label = names.show(service);
   const node = (side: string, connection: Connection): GraphNode => ({
     id: nodeId(side, connection),
     content: (
       <>
         {connection.name === "*" || connection.peer ? (
-          <b>{displayName(connection)}</b>
+          <b>{displayName(connection, names)}</b>
         ) : (
           <Link dc={connection.dc} to={{ name: "topology", service: connection.name }}>
-            {connection.name}
+            {names.show(connection.name)}
           </Link>
         )}
         <span class="aside">{connection.dc === dc ? connection.origin : `${connection.dc}, ${connection.origin}`}</span>
@@ -68,12 +74,12 @@ function ConnectionGraph({ dc, service, connections }: { dc: string; service: st
     return { variant, label: { at, text: `${symbol} ${word}`, description: `${pair}: ${word}` } };
   };
   const edges: GraphEdge[] = [
-    ...downstreams.map((it) => ({ from: nodeId("down", it), to: "service", ...styled(it, "from", `${displayName(it)} to ${service}`) })),
-    ...upstreams.map((it) => ({ from: "service", to: nodeId("up", it), ...styled(it, "to", `${service} to ${it.name}`) })),
+    ...downstreams.map((it) => ({ from: nodeId("down", it), to: "service", ...styled(it, "from", `${displayName(it, names)} to ${label}`) })),
+    ...upstreams.map((it) => ({ from: "service", to: nodeId("up", it), ...styled(it, "to", `${label} to ${names.show(it.name)}`) })),
   ];
   const columns = [
     { title: "Downstreams", nodes: downstreams.map((it) => node("down", it)) },
-    { title: "Service", nodes: [{ id: "service", isFocus: true, content: <b>{service}</b> }] },
+    { title: "Service", nodes: [{ id: "service", isFocus: true, content: <b>{label}</b> }] },
     { title: upstreams.length > 0 ? "Upstreams" : "No upstreams", nodes: upstreams.map((it) => node("up", it)) },
   ];
   return <Graph label="Topology" columns={columns} edges={edges} />;

@@ -2,6 +2,7 @@
 
 import { v1 } from "../api";
 import { useAnswer } from "../hooks";
+import { ServiceName } from "../names";
 import { Link, Problem } from "../parts";
 import type { ChainTarget, DiscoveryChain, HttpMatch } from "./discovery-chain";
 import { Graph, type GraphEdge, type GraphNode } from "./graph";
@@ -12,7 +13,7 @@ export function Routing({ dc, service }: { dc: string; service: string }) {
     <section>
       <h2>Routing {data && <span class="kind">{data.Chain.Protocol}</span>}</h2>
       <Problem of={problem} />
-      {data?.Chain.Default && <p class="aside">No service-router, service-splitter or service-resolver applies to {service}.</p>}
+      {data?.Chain.Default && <p class="aside">No service-router, service-splitter or service-resolver applies to <ServiceName of={service} />.</p>}
       {data && <Graph label="Routing" {...chainGraph(dc, data.Chain)} />}
     </section>
   );
@@ -85,7 +86,7 @@ function Target({ dc, target }: { dc: string; target: ChainTarget | undefined })
   return (
     <>
       <Link dc={datacenter} to={{ name: "service", service: target.Service }}>
-        {target.Service}
+        <ServiceName of={target.Service} />
       </Link>
       <span class="aside" title={target.Subset?.Filter}>
         {target.ServiceSubset ? `subset ${target.ServiceSubset}` : "all instances"} in {datacenter}

@@ -65,7 +65,7 @@ const isFocused = ({ namespace, service, search }: Scope) => Boolean(namespace |
 function isFocus({ namespace, service, search }: Scope, workload: Workload): boolean {
   const text = search.trim().toLowerCase();
   const isFound = () => [workload.Service, fullName(workload)].some((name) => name.toLowerCase().includes(text));
-  if (service) return workload.Service === service;
+  if (service) return workload.Service === service || fullName(workload) === service;
   return (!namespace || workload.Namespace === namespace) && (!text || isFound());
 }
 

@@ -1,6 +1,8 @@
 /** The map of the mesh: who called whom recently. */
 
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
+import { ServiceName } from "../names";
+import { dotted } from "../namespaces";
 import { Filtered, Link, Nothing, Problem, Rows, Search } from "../parts";
 import { setQueryParameter } from "../query-string";
 import { type Edge, useTraffic } from "./api";
@@ -144,7 +146,7 @@ function Breadcrumbs({ dc, scope: { namespace, service }, focus }: { dc: string;
     <nav class="breadcrumbs inline" aria-label="Focus">
       {up("All services", "")}
       {service && namespace && up(namespace, namespace)}
-      <b>{service || namespace}</b>
+      <b>{namespace && service.startsWith(`${namespace}_`) ? dotted(service) : <ServiceName of={service || namespace} />}</b>
       {service && (
         <Link dc={dc} to={{ name: "service", service }}>
           Instances and charts

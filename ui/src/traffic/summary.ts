@@ -1,7 +1,7 @@
 /** Sums edges, and says what stands out about them. */
 
 import type { View } from "../route";
-import type { Edge, Workload } from "./api";
+import type { Row, Workload } from "./api";
 import { latency, percent, rate } from "./format";
 
 /** Most severe first. Each has a symbol, a word and a line style, so that none depends on colour. */
@@ -31,10 +31,10 @@ export interface Summary {
   p95: string | undefined;
 }
 
-export function summarize(edges: Edge[]): Summary {
-  const sum = (of: (edge: Edge) => number) => edges.reduce((total, edge) => total + of(edge), 0);
+export function summarize(edges: Row[]): Summary {
+  const sum = (of: (edge: Row) => number) => edges.reduce((total, edge) => total + of(edge), 0);
   // A connection that was opened before the window has bytes in it, but no call.
-  const weight = (edge: Edge) => Math.max(edge.Calls, 1);
+  const weight = (edge: Row) => Math.max(edge.Calls, 1);
   const calls = sum(weight) || 1;
   const shares = {
     denied: sum((edge) => edge.Denied) / calls,

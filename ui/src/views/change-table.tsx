@@ -2,6 +2,8 @@
 
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
+import { useNames } from "../names";
+import type { Names } from "../namespaces";
 import { AUDIT_SOURCE } from "../traffic/api";
 
 interface Actor {
@@ -40,12 +42,13 @@ export function useRefresh(): number {
 }
 
 /** One line for each field. Audit mode is stored as a source, whose action says all. */
-function describe(differences: Change["Differences"]): string[] {
+function describe(differences: Change["Differences"], { show }: Names): string[] {
   const ofAudit = `Sources[${AUDIT_SOURCE}].`;
   return differences.flatMap(({ Field, Old, New }) => {
     if (Field === `${ofAudit}Action`) return [New === "deny" ? "audit mode on" : "audit mode off"];
-    if (Old === null && New === null) return [Field];
-    return Field.startsWith(ofAudit) ? [] : [`${Field}: ${Old ?? "none"} → ${New ?? "none"}`];
+    const field = Field.replace(/^Sources\[([^\]]+)\]/, (_, source: string) => `Sources[${show(source)}]`);
+    if (Old === null && New === null) return [field];
+    return Field.startsWith(ofAudit) ? [] : [`${field}: ${Old ?? "none"} → ${New ?? "none"}`];
   });
 }
 
@@ -94,6 +97,7 @@ function ActorCell({ actor }: { actor: Actor }): JSX.Element {
 }
 
 export function ChangeTable({ changes }: { changes: Change[] }): JSX.Element {
+  const names = useNames();
   return (
     <table class="changes" aria-label="Changes">
       <thead>
@@ -109,9 +113,9 @@ export function ChangeTable({ changes }: { changes: Change[] }): JSX.Element {
             <td>{new Date(Time).toLocaleString()}</td>
             <ActorCell actor={Actor} />
             <td>
-              {Action} {Kind} {Name}
+              {Action} {Kind} {/^service-|-gateway$/.test(Kind) ? names.show(Name) : Name}
               {Kind === "kubernetes" && Namespace && ` in ${Namespace}`}
-              <Fields lines={describe(Differences)} />
+              <Fields lines={describe(Differences, names)} />
             </td>
           </tr>
         ))}

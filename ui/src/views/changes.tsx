@@ -4,6 +4,7 @@ import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { ask, v1 } from "../api";
 import { SelectField, TextField } from "../forms/fields";
+import { undotted } from "../namespaces";
 import { Problem } from "../parts";
 import { setQueryParameter } from "../query-string";
 import { type Change, ChangeTable, useRefresh } from "./change-table";
@@ -62,7 +63,9 @@ export function Changes({ dc }: { dc: string }): JSX.Element {
   const [draft, setDraft] = useState(applied);
   const [limit, setLimit] = useState(SHOWN);
   const parameters = Object.fromEntries(Object.entries(applied).filter(([, value]) => value !== ""));
-  const { page, problem } = usePage(v1(dc, ["changes"], { ...parameters, limit: String(limit) }));
+  // The name may as well be a key's or a policy's, so both spellings count.
+  const meshName = undotted(applied.name) === applied.name ? "" : `&name=${encodeURIComponent(undotted(applied.name))}`;
+  const { page, problem } = usePage(v1(dc, ["changes"], { ...parameters, limit: String(limit) }) + meshName);
 
   const apply = (event: Event): void => {
     event.preventDefault();
@@ -81,7 +84,7 @@ export function Changes({ dc }: { dc: string }): JSX.Element {
       </header>
       <form class="change-filters" onSubmit={apply}>
         <SelectField<string> label="Kind" options={KINDS} {...field("kind")} />
-        <TextField label="Name" placeholder="shop_*" {...field("name")} />
+        <TextField label="Name" placeholder="orders.shop" {...field("name")} />
         <TextField label="Namespace" {...field("namespace")} />
         <TextField label="Actor" {...field("actor")} />
         <TextField label="Since" placeholder="2h" {...field("since")} />

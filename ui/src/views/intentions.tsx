@@ -4,12 +4,13 @@ import { TextField } from "../forms/fields";
 import { useAnswer, useOnce, useSearch } from "../hooks";
 import { grant, parsePorts } from "../intention-ports";
 import { createIntention, deleteIntention, type IntentionFields, updateIntention } from "../intention-writes";
-import { isMisspelt, meshName } from "../namespaces";
+import { useNames } from "../names";
+import { isMisspelt, meshName, type Names } from "../namespaces";
 import { Delete, Dialog, Filtered, Nothing, Problem, Rows, Search, useDoing } from "../parts";
 import { AUDIT_SOURCE } from "../traffic/api";
 import type { IntentionsEntry } from "../traffic/manifest";
 import type { Intention } from "../types";
-import { L7Permissions } from "./l7-permissions";
+import { JWT_HEADER, L7Permissions } from "./l7-permissions";
 
 /** What an intention says of its caller, in words. */
 export function verdict(intention: Pick<Intention, "Action" | "Permissions" | "Ports" | "PortPermissions">) {
@@ -18,10 +19,12 @@ export function verdict(intention: Pick<Intention, "Action" | "Permissions" | "P
   return intention.Action === "allow" ? <span class="verdict passing">allowed</span> : <span class="verdict critical">denied</span>;
 }
 
-/** The servers store the JWT that a permission requires as a condition on this header. */
-const JWT_HEADER = "x-lictor-jwt";
+const shownName = (name: string, names: Names) => (name === "*" ? "all services" : names.show(name));
 
-const shownName = (name: string) => (name === "*" ? "all services" : name);
+/** Audit mode is stored as the denial of a reserved source. */
+const isAuditMode = ({ SourceName, Action }: Intention): boolean => SourceName === AUDIT_SOURCE && Action === "deny";
+
+const UNMATCHED = "unmatched callers";
 
 export function Intentions({ dc }: { dc: string }) {
   const [words, search] = useSearch();
@@ -29,9 +32,10 @@ export function Intentions({ dc }: { dc: string }) {
   const { answer, data, problem } = useAnswer<Intention[]>(v1(dc, ["connect", "intentions"]));
   const catalog = useOnce<Record<string, string[]>>(v1(dc, ["catalog", "services"]), open);
   const services = Object.keys(catalog.data ?? {});
+  const names = useNames();
   const wanted = words.toLowerCase();
   const shown = (data ?? []).filter((intention) =>
-    [intention.SourceName, intention.DestinationName, intention.Description ?? ""].some((text) => text.toLowerCase().includes(wanted)),
+    [intention.SourceName, intention.DestinationName].flatMap((name) => [name, names.show(name)]).concat(intention.Description ?? "").some((text) => text.toLowerCase().includes(wanted)),
   );
   return (
     <>
@@ -55,11 +59,11 @@ export function Intentions({ dc }: { dc: string }) {
           row={(intention) => (
             <button type="button" disabled={!!intention.SourcePeer} title={intention.SourcePeer && "Change it in the service-intentions config entry"} onClick={() => show(intention)}>
               <span class="name">
-                {shownName(intention.SourceName)}{intention.SourcePeer && ` of peer ${intention.SourcePeer}`} → {shownName(intention.DestinationName)}
+                {isAuditMode(intention) ? UNMATCHED : shownName(intention.SourceName, names)}{intention.SourcePeer && ` of peer ${intention.SourcePeer}`} → {shownName(intention.DestinationName, names)}
               </span>
-              <span class="aside">{intention.Description}</span>
+              <span class="aside">{intention.Description?.replace(/\[(\S+) => (\S+)\]$/, (_, from: string, to: string) => `[${names.show(from)} => ${names.show(to)}]`)}</span>
               {!intention.SourcePeer && [intention.SourceName, intention.DestinationName].some((name) => isMisspelt(name, services)) && <span class="verdict warning">matches no service</span>}
-              <span class="end">{intention.SourceName === AUDIT_SOURCE && intention.Action === "deny" ? <span class="verdict warning">audit mode</span> : verdict(intention)}</span>
+              <span class="end">{isAuditMode(intention) ? <span class="verdict warning">audit mode</span> : verdict(intention)}</span>
             </button>
           )}
         />
@@ -79,13 +83,14 @@ function Form({ dc, services, of, close }: { dc: string; services: string[]; of:
   const [ports, setPorts] = useState(of?.Ports?.join(", ") ?? "");
   const [description, describe] = useState(of?.Description ?? "");
   const { problem, isBusy, run } = useDoing();
+  const names = useNames();
   const stored = (name: string): string => (of ? name : meshName(name, services).name);
   const entries = useOnce<IntentionsEntry[]>(v1(dc, ["config", "service-intentions"]), undefined);
   const entry = entries.data?.find(({ Name }) => Name.toLowerCase() === stored(destination).toLowerCase());
   const owner = entry?.Meta?.["lictor.dev/owner"];
   const skipsJwt = !of && action !== "deny" && JSON.stringify(entry?.Sources ?? []).includes(`"Name":"${JWT_HEADER}"`);
   const warning = (name: string): string | undefined =>
-    of && isMisspelt(name, services) ? `No service is named ${name}. Delete this intention, and create it with the mesh name.` : meshName(name, services).warning;
+    of && isMisspelt(name, services) ? `No service is named ${name}. Delete this intention, and create it again.` : meshName(name, services).warning;
   // Only a name with a dot is translated. Without the catalog it would be stored as it is, and match no call.
   const resolve = async (name: string): Promise<string> =>
     services.length > 0 || !name.includes(".") ? stored(name) : meshName(name, Object.keys((await ask<object>(v1(dc, ["catalog", "services"]))).data)).name;
@@ -103,21 +108,21 @@ function Form({ dc, services, of, close }: { dc: string; services: string[]; of:
   const service = (label: string, value: string, set: (name: string) => void) => (
     <label>
       {label}
-      <input required readOnly={!!of} list="services" spellcheck={false} value={value} placeholder="Service name, or * for all services" onInput={(event) => set(event.currentTarget.value)} />
+      <input required readOnly={!!of} list="services" spellcheck={false} value={of ? names.show(value) : value} placeholder="Service name, or * for all services" onInput={(event) => set(event.currentTarget.value)} />
     </label>
   );
   return (
     <Dialog title={of ? "Intention" : "New intention"} close={close}>
       <form onSubmit={save}>
-        {service("Source", source, from)}
+        {service("Source", of && isAuditMode(of) ? UNMATCHED : source, from)}
         {service("Destination", destination, to)}
         {[...new Set([source, destination])].map((name) => warning(name) && <p key={name} class="warning">{warning(name)}</p>)}
         {owner && <p class="warning">The operator manages these intentions for {owner}, and undoes a change within seconds. Change that resource instead.</p>}
-        {skipsJwt && <p class="warning">This source will need no JWT, although others of {stored(destination)} do. To require one, add it to the service-intentions config entry instead.</p>}
+        {skipsJwt && <p class="warning">This source will need no JWT, although others of {names.show(stored(destination))} do. To require one, add it to the service-intentions config entry instead.</p>}
         <Problem of={entries.problem} about="the destination's other intentions" />
         <datalist id="services">
           {["*", ...services].map((name) => (
-            <option key={name} value={name} />
+            <option key={name} value={names.show(name)} />
           ))}
         </datalist>
         <fieldset>
@@ -146,7 +151,11 @@ function Form({ dc, services, of, close }: { dc: string; services: string[]; of:
           {of && (
             <Delete
               label="Delete"
-              question={`Delete the intention from ${shownName(source)} to ${shownName(destination)}? A wildcard intention or the default policy will apply instead.`}
+              question={
+                isAuditMode(of)
+                  ? `End audit mode for ${shownName(destination, names)}? The default policy will apply to unmatched callers.`
+                  : `Delete the intention from ${shownName(source, names)} to ${shownName(destination, names)}? A wildcard intention or the default policy will apply instead.`
+              }
               work={async () => {
                 await deleteIntention(dc, of);
                 close();

@@ -31,6 +31,18 @@ export function KeyPage({ dc, name }: { dc: string; name: string }) {
   );
 }
 
+/** The value of a key that ends with a slash. An empty one only marks its folder, and is not shown. */
+export function FolderValue({ dc, folder }: { dc: string; folder: string }) {
+  const { answer, problem, refresh } = useAnswer<Entry[] | undefined>(v1(dc, ["kv", folder]));
+  const entry = answer?.data?.[0];
+  return (
+    <>
+      <Problem of={problem} about="the folder's value" />
+      {entry?.Value && <Value dc={dc} latest={entry} refresh={refresh} />}
+    </>
+  );
+}
+
 interface Shown {
   dc: string;
   latest: Entry;

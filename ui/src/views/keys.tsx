@@ -1,12 +1,14 @@
 import { remove, v1 } from "../api";
 import { useAnswer, useOnce, useSearch } from "../hooks";
 import { Delete, Filtered, go, Link, Nothing, Problem, Rows, Search } from "../parts";
+import { FolderValue } from "./key";
 
 /** One folder of the key/value store: what comes up to the next slash. */
 export function Keys({ dc, folder }: { dc: string; folder: string }) {
   const [words, search] = useSearch();
   const { answer, data, problem } = useAnswer<string[]>(v1(dc, ["kv", folder], { keys: "", separator: "/" }));
-  // The folder may be a key itself, without a value.
+  // The folder may be a key itself, with or without a value.
+  const isKey = data?.includes(folder) ?? false;
   const keys = (data ?? []).filter((key) => key !== folder);
   const wanted = words.toLowerCase();
   const shown = keys.filter((key) => key.slice(folder.length).toLowerCase().includes(wanted));
@@ -22,9 +24,10 @@ export function Keys({ dc, folder }: { dc: string; folder: string }) {
         {folder && keys.length > 0 && <DeleteFolder dc={dc} folder={folder} stamp={answer?.index} />}
       </header>
       <Problem of={problem} />
+      {isKey && <FolderValue dc={dc} folder={folder} />}
       {shown.length === 0 ? (
         <Nothing answer={answer} problem={problem}>
-          {keys.length > 0 ? "No key matches the search." : folder ? `No keys exist under ${folder}` : "No keys exist."}
+          {keys.length > 0 ? "No key matches the search." : isKey ? `No other keys exist under ${folder}` : folder ? `No keys exist under ${folder}` : "No keys exist."}
         </Nothing>
       ) : (
         <Rows

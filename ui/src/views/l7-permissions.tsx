@@ -7,6 +7,9 @@ const ACTIONS = { allow: "Allow", deny: "Deny" };
 const PATH_MATCHES = { PathPrefix: "Prefix", PathExact: "Exact", PathRegex: "Regex" };
 const HEADER_MATCHES = { Exact: "Exact", Prefix: "Prefix", Suffix: "Suffix", Contains: "Contains", Regex: "Regex", Present: "Present" };
 
+/** The servers store the JWT that a permission requires as a condition on this header. */
+export const JWT_HEADER = "x-lictor-jwt";
+
 type PathMatch = keyof typeof PATH_MATCHES;
 type HeaderMatch = keyof typeof HEADER_MATCHES;
 
@@ -90,7 +93,7 @@ function PermissionFields({ value, onChange }: EditorProps<Permission>) {
         <TextField label="Path" placeholder="Any" value={http[pathMatch]} onChange={(path) => setPath(pathMatch, path)} />
         <ListField label="Methods" placeholder="Any; or GET, POST" value={http.Methods} onChange={(methods) => update({ Methods: methods.map((method) => method.toUpperCase()) })} />
       </div>
-      {headers.map((header, index) => (
+      {headers.map((header, index) => isJwt(header) ? <RequiredJwt key={index} stored={header.Exact} /> : (
         <div class="inline" key={index}>
           <HeaderFields value={header} onChange={(changed) => update({ Header: splice(headers, index, changed) })} />
           <button type="button" aria-label="Remove header match" onClick={() => update({ Header: splice(headers, index) })}>
@@ -100,6 +103,15 @@ function PermissionFields({ value, onChange }: EditorProps<Permission>) {
       ))}
     </>
   );
+}
+
+const isJwt = ({ Name, Exact, Present, Invert }: Header): boolean => Name === JWT_HEADER && Boolean(Exact?.startsWith('{"Providers"') || (Present && Invert));
+
+/** Of the two conditions that store a requirement, only the one with a value says anything. Both are saved unchanged. */
+function RequiredJwt({ stored }: { stored: string | undefined }) {
+  if (!stored) return null;
+  const providers = [...stored.matchAll(/"Name":"([^"]*)"/g)].map(([, name]) => name);
+  return <p>Requires a JWT of {providers.join(" or ")}. Change that in the service-intentions config entry.</p>;
 }
 
 function HeaderFields({ value, onChange }: EditorProps<Header>) {

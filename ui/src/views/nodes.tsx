@@ -2,6 +2,7 @@ import { put, v1 } from "../api";
 import { worstOf } from "../health";
 import { useHealthFilter } from "../health-filter";
 import { useAnswer, useLeader, useSearch } from "../hooks";
+import { ServiceName } from "../names";
 import { Chips, Delete, Facts, Filtered, Link, Mark, Nothing, Problem, Rows, Search } from "../parts";
 import { placement, placementBadges } from "../placement";
 import type { Check, Node, Service, Session } from "../types";
@@ -82,7 +83,7 @@ export function NodePage({ dc, name }: { dc: string; name: string }) {
             row={(service) => (
               <Link dc={dc} to={{ name: "service", service: service.Service }}>
                 <Mark status={ofService(service.ID)} />
-                <span class="name">{service.ID}</span>
+                <span class="name">{service.ID === service.Service ? <ServiceName of={service.ID} /> : service.ID}</span>
                 {service.Kind && <span class="kind">{service.Kind}</span>}
                 <Chips of={service.Tags} />
                 <code class="end">{service.Port > 0 && `:${service.Port}`}</code>

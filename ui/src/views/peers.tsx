@@ -3,6 +3,7 @@
 import type { VNode } from "preact";
 import { v1 } from "../api";
 import { useAnswer } from "../hooks";
+import { useNames } from "../names";
 import { Chips, Facts, Filtered, Mark, Nothing, Problem } from "../parts";
 import type { IntentionsEntry } from "../traffic/manifest";
 
@@ -40,7 +41,8 @@ export function Peers({ dc }: { dc: string }): VNode {
 
 function Peer({ peering, entries }: { peering: Peering; entries: IntentionsEntry[] | undefined }): VNode {
   const { Name, State, LastError, PeerServerAddresses, Remote, StreamStatus } = peering;
-  const intentions = entries?.flatMap((entry) => (entry.Sources ?? []).filter((it) => it.Peer === Name).map((it) => `${it.Name} → ${entry.Name}: ${it.Ports ? `only at ${it.Ports.join(", ")}` : (it.Action ?? "L7 rules")}`));
+  const { show } = useNames();
+  const intentions = entries?.flatMap((entry) => (entry.Sources ?? []).filter((it) => it.Peer === Name).map((it) => `${show(it.Name)} → ${show(entry.Name)}: ${it.Ports ? `only at ${it.Ports.join(", ")}` : (it.Action ?? "L7 rules")}`));
   const status = State === "ACTIVE" ? "passing" : ["FAILING", "TERMINATED"].includes(State) ? "critical" : "warning";
   return (
     <section aria-label={Name}>
@@ -49,8 +51,8 @@ function Peer({ peering, entries }: { peering: Peering; entries: IntentionsEntry
       </h2>
       <Facts of={{ "State": State.toLowerCase(), "Datacenter": Remote?.Datacenter ?? "", "Dialled at": PeerServerAddresses?.join(", ") ?? "" }} />
       {LastError && <p class="warning">{LastError}</p>}
-      <Names label="Imported" names={StreamStatus?.ImportedServices ?? []} />
-      <Names label="Exported" names={StreamStatus?.ExportedServices ?? []} />
+      <Names label="Imported" names={(StreamStatus?.ImportedServices ?? []).map(show)} />
+      <Names label="Exported" names={(StreamStatus?.ExportedServices ?? []).map(show)} />
       {intentions && <Names label="Intentions" names={intentions} />}
     </section>
   );

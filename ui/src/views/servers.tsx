@@ -1,11 +1,14 @@
 import { v1 } from "../api";
 import { useAnswer } from "../hooks";
 import { Mark, Nothing, Problem } from "../parts";
-import type { RaftServer, ServerHealth } from "../types";
+import type { Node, RaftServer, ServerHealth } from "../types";
 
 export function Servers({ dc }: { dc: string }) {
   const { answer, data, problem } = useAnswer<{ Servers: RaftServer[] }>(v1(dc, ["operator", "raft", "configuration"], { stale: "" }));
   const judged = useAnswer<{ Healthy: boolean; FailureTolerance: number; Servers: ServerHealth[] | null }>(v1(dc, ["operator", "autopilot", "health"]));
+  // Autopilot reports the version of Consul that a server is compatible with.
+  const catalog = useAnswer<{ Node: string; NodeMeta: Node["Meta"] }[]>(v1(dc, ["catalog", "service", "consul"], { stale: "" }));
+  const versionOf = (node: string) => catalog.data?.find((instance) => instance.Node === node)?.NodeMeta?.["lictor-version"];
   const health = judged.data;
   const servers = data?.Servers ?? [];
   return (
@@ -14,6 +17,7 @@ export function Servers({ dc }: { dc: string }) {
         <h1>Servers</h1>
       </header>
       <Problem of={problem ?? judged.problem} />
+      <Problem of={problem ? undefined : catalog.problem} about="the versions" />
       {health && (
         <p>
           <Mark status={health.Healthy ? "passing" : "critical"} /> {health.Healthy ? "All servers are healthy." : "Not all servers are healthy."}{" "}
@@ -53,7 +57,7 @@ export function Servers({ dc }: { dc: string }) {
                     <td>{server.Leader ? <span class="kind">leader</span> : server.Voter ? "voter" : "non-voter"}</td>
                     <td>{server.Leader ? "" : reached?.LastContact}</td>
                     <td>{reached?.LastIndex}</td>
-                    <td>{its?.Version}</td>
+                    <td>{versionOf(server.Node)}</td>
                   </tr>
                 );
               })}

@@ -4,6 +4,8 @@ import { FoldedChips } from "../folded-chips";
 import { byStatus, summary, worst, worstOf } from "../health";
 import { useHealthFilter } from "../health-filter";
 import { useAnswer, useOnce, useSearch } from "../hooks";
+import { ServiceName, useNames } from "../names";
+import { matchesSearch } from "../namespaces";
 import { Chips, Facts, Filtered, Link, Mark, Nothing, Problem, Search } from "../parts";
 import { placement, placementBadges } from "../placement";
 import { AUDIT_SOURCE } from "../traffic/api";
@@ -21,9 +23,10 @@ export function ServicePage({ dc, name }: { dc: string; name: string }) {
   const { answer, data, problem } = useAnswer<Instance[]>(v1(dc, ["health", "service", name]));
   const [most, show] = useState(SHOWN);
   const [words, search] = useSearch();
+  const label = useNames().show(name);
   const instances = data ?? [];
   const searchable = useMemo(() => data?.map((instance) => ({ instance, text: searchText(instance) })), [data]);
-  const matching = searchable?.filter(({ text }) => text.includes(words.toLowerCase())).map(({ instance }) => instance);
+  const matching = searchable?.filter(({ text }) => matchesSearch(text, words)).map(({ instance }) => instance);
   const { rows: shown, buttons } = useHealthFilter(matching, (instance) => worstOf(instance.Checks));
   const statuses = instances.map((instance) => worstOf(instance.Checks));
   const kind = answer?.data[0]?.Service.Kind;
@@ -32,7 +35,7 @@ export function ServicePage({ dc, name }: { dc: string; name: string }) {
     <>
       <header class="head">
         <h1>
-          {instances.length > 0 && <Mark status={worst(statuses)} />} {name}
+          {instances.length > 0 && <Mark status={worst(statuses)} />} {label}
         </h1>
         {kind && <span class="kind">{kind}</span>}
         <FoldedChips of={tags} />
@@ -51,7 +54,7 @@ export function ServicePage({ dc, name }: { dc: string; name: string }) {
       )}
       {shown.length === 0 && (
         <Nothing answer={answer} problem={problem}>
-          {instances.length > 0 ? "No instance matches the filters." : answer?.filtered ? `Your token can read no instance of ${name}.` : `No instance of ${name} is registered.`}
+          {instances.length > 0 ? "No instance matches the filters." : answer?.filtered ? `Your token can read no instance of ${label}.` : `No instance of ${label} is registered.`}
         </Nothing>
       )}
       {shown.slice(0, most).map((instance) => (
@@ -84,7 +87,7 @@ function InstanceCard({ dc, instance, ofAll }: { dc: string; instance: Instance;
     <details class="card" open={status !== "passing"}>
       <summary>
         <Mark status={status} />
-        <span class="name">{service.ID}</span>
+        <span class="name">{service.ID === service.Service ? <ServiceName of={service.ID} /> : service.ID}</span>
         <code>
           {service.Address || node.Address}
           {service.Port > 0 && `:${service.Port}`}
@@ -140,12 +143,12 @@ function Callers({ dc, name }: { dc: string; name: string }) {
         <ul class="plain">
           {ofPeers.map((intention) => (
             <li key={`${intention.SourcePeer} ${intention.SourceName} ${intention.DestinationName}`}>
-              <b>{intention.SourceName === "*" ? "All services" : intention.SourceName}</b> of peer {intention.SourcePeer} {verdict(intention)}
+              <b>{intention.SourceName === "*" ? "All services" : <ServiceName of={intention.SourceName} />}</b> of peer {intention.SourcePeer} {verdict(intention)}
             </li>
           ))}
           {intentions.map((intention) => (
             <li key={`${intention.SourceName} ${intention.DestinationName}`}>
-              <b>{intention.SourceName === "*" ? all : intention.SourceName}</b> {verdict(intention)}
+              <b>{intention.SourceName === "*" ? all : <ServiceName of={intention.SourceName} />}</b> {verdict(intention)}
               {intention.DestinationName === "*" && <span class="aside"> by a wildcard-destination intention</span>}
             </li>
           ))}
@@ -193,7 +196,7 @@ function Upstreams({ dc, name, own, stamp }: { dc: string; name: string; own: Up
         {[...upstreams].map(([key, upstream]) => (
           <li key={key}>
             <Link dc={upstream.Datacenter || dc} to={{ name: "service", service: upstream.DestinationName }}>
-              {upstream.DestinationName}
+              <ServiceName of={upstream.DestinationName} />
             </Link>{" "}
             {upstream.LocalBindPort > 0 && (
               <span class="aside">

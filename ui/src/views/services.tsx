@@ -3,8 +3,10 @@ import { v1 } from "../api";
 import { Problems, summary, worst } from "../health";
 import { useHealthFilter } from "../health-filter";
 import { useAnswer, useOnce, useSearch } from "../hooks";
-import { groupByNamespace, type Line, NAMESPACED } from "../namespaces";
+import { dotted, groupByNamespace, type Line, NAMESPACED } from "../namespaces";
 import { Chips, Filtered, Link, Mark, Nothing, Problem, Rows, Search } from "../parts";
+import { type Row as TrafficRow, useTraffic, type Workload } from "../traffic/api";
+import { summarize } from "../traffic/summary";
 import type { Check, ServiceSummary, Status } from "../types";
 
 const NOT_PASSING = { filter: "Status != passing" };
@@ -12,6 +14,10 @@ const NOT_PASSING = { filter: "Status != passing" };
 const WITHOUT_SIDECARS = { filter: 'ServiceKind != "connect-proxy"' };
 /** More do not fit into a row. */
 const TAGS_MAX = 30;
+const INBOUND = { by: "service", window: "1m" };
+
+/** The calls that one service has received. */
+type Inbound = TrafficRow & { Destination?: Workload };
 
 /** Checks that do not pass, of everything, kept up to date; `undefined` until they are known. */
 export function useProblems(dc: string): { problems?: Problems; problem?: Error } {
@@ -31,16 +37,18 @@ export function Services({ dc }: { dc: string }) {
   }, [data]);
   const wanted = words.toLowerCase();
   const hidden = health && !sidecars ? [...health.values()].filter(({ kind, status }) => kind === "connect-proxy" && status !== "passing").length : 0;
-  const matching = data && all.filter(({ text }) => text.includes(wanted));
-  const { rows: shown, buttons, isCounted } = useHealthFilter(matching, health && (({ name }) => health.get(name)?.status));
   const { namespaced, problem: ungrouped } = useNamespaced(dc, all);
+  const matching = data && all.filter(({ name, text }) => text.includes(wanted) || (namespaced.has(name) && dotted(name).toLowerCase().includes(wanted)));
+  const { rows: shown, buttons, isCounted } = useHealthFilter(matching, health && (({ name }) => health.get(name)?.status));
+  const { table, error: unmeasured } = useTraffic<Inbound>(dc, INBOUND);
+  const inbound = useMemo(() => new Map(table?.Rows.map((calls) => [calls.Destination?.Service, calls])), [table]);
   const row = (line: Line<(typeof all)[number]>) =>
     "heading" in line ? (
       <h2 class="group">
         {line.heading} <span class="aside">{line.count}</span>
       </h2>
     ) : (
-      <Row dc={dc} name={line.service.name} label={line.label} tags={line.service.tags} health={health} />
+      <Row dc={dc} name={line.service.name} label={line.label} tags={line.service.tags} health={health} calls={inbound.get(line.service.name.toLowerCase())} />
     );
   return (
     <>
@@ -55,6 +63,7 @@ export function Services({ dc }: { dc: string }) {
       </header>
       <Problem of={problem ?? unknown} />
       <Problem of={problem ? undefined : ungrouped} about="the namespaces" />
+      <Problem of={problem ? undefined : unmeasured} about="the calls" />
       {shown.length === 0 ? (
         <Nothing answer={isCounted ? answer : undefined} problem={problem ?? unknown}>
           {all.length === 0 ? "No service is registered." : "No service matches the filters."}
@@ -101,7 +110,19 @@ function useNamespaced(dc: string, services: { name: string }[]): { namespaced: 
   return { namespaced: useMemo(() => new Set(Object.keys(data ?? {})), [data]), problem };
 }
 
-function Row({ dc, name, label, tags, health }: { dc: string; name: string; label: string; tags: string[]; health: Map<string, ServiceHealth> | undefined }) {
+function Calls({ of }: { of: Inbound }) {
+  const { rate, errors, p95, flags } = summarize([of]);
+  const problem = flags.find(({ flag }) => flag.name === "denied" || flag.name === "failed")?.flag;
+  return (
+    <span class="calls" title="Inbound calls in the last minute">
+      <span>{rate}</span>
+      {problem ? <b class={`flag-${problem.name}`}>{`${problem.symbol} ${errors}`}</b> : <span class="aside">{errors}</span>}
+      <span class="aside">{p95 && `p95 ${p95}`}</span>
+    </span>
+  );
+}
+
+function Row({ dc, name, label, tags, health, calls }: { dc: string; name: string; label: string; tags: string[]; health: Map<string, ServiceHealth> | undefined; calls: Inbound | undefined }) {
   const { kind, status, statuses } = health?.get(name) ?? {};
   return (
     <Link dc={dc} to={{ name: "service", service: name }}>
@@ -109,6 +130,7 @@ function Row({ dc, name, label, tags, health }: { dc: string; name: string; labe
       <span class="name">{label}</span>
       {kind && <span class="kind">{kind}</span>}
       <Chips of={tags.slice(0, TAGS_MAX)} />
+      {calls && <Calls of={calls} />}
       <span class="end">{health && (statuses ? summary(statuses) : "no readable instance")}</span>
     </Link>
   );

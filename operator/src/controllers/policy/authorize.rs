@@ -7,10 +7,11 @@ use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming, Trust};
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespace_wildcard::NAMESPACE_META;
-use lictor_types::namespaced::split;
+use lictor_types::namespaced::{dotted, split};
 use serde_json::Value;
 
 use super::enforcement::is_gateway;
+use super::names::shown;
 use super::resource::{Problem, Reason, Resource};
 use super::snapshot::{Snapshot, full_name, is_admin};
 use crate::k8s::advice::how_to_join;
@@ -66,7 +67,9 @@ pub(crate) fn authorize<'a>(
     for Decision { resource, verdict, .. } in decisions.iter_mut().filter(|it| it.verdict.is_ok()) {
         let winner = winners[&(resource.kind, resource.target.as_str())];
         if (&winner.namespace, &winner.name) != (&resource.namespace, &resource.name) {
-            let (kind, id, target) = (winner.kind.name(), winner.id(), &winner.target);
+            let (kind, id) = (winner.kind.name(), winner.id());
+            let is_service = is_of_services(winner) || is_gateway(winner);
+            let target = shown(&winner.target, is_service && datacenter.spec.naming() == Naming::Namespaced);
             let message = format!("the older {kind} {id} already defines {target:?}: merge the two, or delete one");
             *verdict = Err(Problem::new(Reason::Conflict, message));
         }
@@ -148,14 +151,14 @@ pub(super) fn check_scope(datacenter: &ConsulDatacenter, resource: &Resource) ->
     let what = match split(&resource.target) {
         _ if resource.kind == Kind::ExportedServices => {
             match foreign_link(resource).filter(|_| !is_admin(datacenter, &resource.namespace)) {
-                Some(service) => format!("an export of {service:?}, which is not of this namespace,"),
+                Some(service) => format!("an export of {:?}, which is not of this namespace,", dotted(&service)),
                 None => return Ok(()),
             }
         }
         _ if !is_of_services(resource) && !is_gateway(resource) => return Ok(()),
         _ if is_admin(datacenter, &resource.namespace) => return Ok(()),
         Some((namespace, _)) if namespace == resource.namespace => match foreign_link(resource) {
-            Some(service) => format!("a link to {service:?}, which is not of this namespace,"),
+            Some(service) => format!("a link to {:?}, which is not of this namespace,", dotted(&service)),
             None => return Ok(()),
         },
         Some((namespace, name)) => format!("the destination {name:?} of namespace {namespace:?}"),

@@ -132,13 +132,14 @@ impl<'a> Authorizers<'a> {
         for authorizer in authorizers {
             let AuthorizerTarget::Service(name) = authorizer else { continue };
             let name = name.to_ascii_lowercase();
+            let shown = self.services.shown(&name);
             if !self.services.can_be_called(&name) {
-                return Ok(Some(format!("its authorizer {name:?} does not exist: correct the name, or deploy it")));
+                return Ok(Some(format!("its authorizer {shown:?} does not exist: correct the name, or deploy it")));
             }
 
             let receivers = self.receivers(&name).await?.to_vec();
             if receivers.is_empty() {
-                return Ok(Some(format!("its authorizer {name:?} has no healthy instance")));
+                return Ok(Some(format!("its authorizer {shown:?} has no healthy instance")));
             }
 
             let mut rejections = Vec::new();
@@ -155,23 +156,26 @@ impl<'a> Authorizers<'a> {
     /// Why `receiver` lets no call of the last of `callers` reach its application.
     async fn rejection(&mut self, callers: &[String], receiver: &Receiver) -> Result<Option<String>, ServerError> {
         let Receiver::Local { service, intentions } = receiver else { return Ok(None) };
+        let shown = self.services.shown(service);
         let default_allow = self.pass.datacenter.spec.acl.default_intention == Decision::Allow;
         if let Some(source) = callers.last()
             && intentions::denies_every_request(intentions, source, service, default_allow)
         {
-            return Ok(Some(format!("no intention allows {source:?} to call its authorizer {service:?}: add one")));
+            let source = self.services.shown(source);
+            return Ok(Some(format!("no intention allows {source:?} to call its authorizer {shown:?}: add one")));
         }
         if let Some(source) = callers.last()
             && let Some(rule) = decide(intentions, source, service).and_then(|deciding| deciding.source.port_rule())
             && ports::closes_main_port(&rule, service, self.services)
         {
+            let source = self.services.shown(source);
             return Ok(Some(format!(
-                "the intention that lets {source:?} call its authorizer {service:?} has ports, and they do not open \
+                "the intention that lets {source:?} call its authorizer {shown:?} has ports, and they do not open \
                  the main one: allow that port in the authorizer's own intention"
             )));
         }
         if callers.contains(service) {
-            return Ok(Some(format!("the call to its authorizer leads back to {service:?}")));
+            return Ok(Some(format!("the call to its authorizer leads back to {shown:?}")));
         }
 
         let guards = self.services.guards(service);
@@ -182,7 +186,7 @@ impl<'a> Authorizers<'a> {
             None => self.denial(&[callers, std::slice::from_ref(service)].concat(), &targets).await?,
         };
 
-        Ok(cause.map(|cause| format!("its authorizer {service:?} accepts no call, because {cause}")))
+        Ok(cause.map(|cause| format!("its authorizer {shown:?} accepts no call, because {cause}")))
     }
 
     async fn is_http(&self, service: &str) -> Result<bool, ServerError> {

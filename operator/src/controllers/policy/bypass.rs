@@ -7,6 +7,7 @@ use lictor_crds::policy::Kind;
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespaced::split;
 
+use super::names::shown;
 use super::plan::Entries;
 use super::resource::{Problem, Reason, Resource};
 use super::wildcards::patterns;
@@ -87,6 +88,7 @@ impl Bypasses {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
+        let service = shown(service, self.is_namespaced);
         let message = format!("plain calls of {service:?}{others} bypass this resource: {}", cause.explain());
         Err(Problem::new(Reason::Bypassed, message))
     }

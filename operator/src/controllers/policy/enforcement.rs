@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use lictor_client::encode_path;
 use lictor_crds::policy::Kind;
+use lictor_crds::v1alpha1::Naming;
 use lictor_pod::gateway::GatewayKind;
 use lictor_runtime::transport::Boxed;
 use lictor_types::route_table::FOLLOWS_ROUTES_META;
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 
 use super::catalog::{self, Instance};
 use super::gateways::{self, Declared};
+use super::names::shown;
 use super::pass::{Job, Pass, Progress};
 use super::plan::ENTRY_KINDS;
 use super::resource::{Problem, Reason, Resource};
@@ -178,12 +180,14 @@ impl Surveyor {
         let kind = if is_ingress { GatewayKind::Ingress } else { GatewayKind::Terminating };
         let declared =
             gateways::declarations(pass).gateways.into_iter().find(|it| it.kind == kind && it.mesh_name == *name);
+        let is_namespaced = pass.datacenter.spec.naming() == Naming::Namespaced;
         let no_gateway = |message: String| Ok(Err(Problem::new(Reason::NoGateway, message)));
         if let Some(failure) = self.survey.failure_of(name) {
             return no_gateway(failure);
         }
         if catalog::instances(pass.servers, name, &[]).await?.is_empty() {
             let advice = advice(pass, kind, declared.as_ref());
+            let name = shown(name, is_namespaced);
             return no_gateway(format!("no instance of gateway {name:?} is registered: {advice}"));
         }
         let has_pods = resource.desired.as_ref().is_ok_and(|it| it.pods.is_some());
@@ -200,6 +204,7 @@ impl Surveyor {
         if withheld.is_empty() {
             return Ok(Ok(()));
         }
+        let withheld = Vec::from_iter(withheld.iter().map(|service| shown(service, is_namespaced)));
         let message = format!(
             "{}: only an admin namespace may link services of other namespaces",
             list(&Vec::from_iter(&withheld))

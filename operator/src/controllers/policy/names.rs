@@ -4,9 +4,9 @@
 //! name `NAMESPACE_*`, which [`super::wildcards`] expands.
 
 use lictor_crds::policy::{Fields, Handling, Kind, NO_NAMESPACE, Shape};
-use lictor_types::intention::WILDCARD;
+use lictor_types::intention::{AUDIT_SOURCE, WILDCARD};
 use lictor_types::namespace_wildcard::NAMESPACE_META;
-use lictor_types::namespaced::join;
+use lictor_types::namespaced::{dotted, join};
 use serde_json::{Map, Value};
 
 use super::resource::{Problem, SERVICE_NAMESPACE};
@@ -90,7 +90,7 @@ impl Scope<'_> {
             _ if is_remote && name.contains(['_', '.']) => return,
             ("", "") => return,
             // A target defaults to the resource's service.
-            ("", _) if key == "service" => self.name,
+            ("", _) if key == "service" => self.short_name(),
             ("", _) => return problems.push(Problem::invalid(format!("{path}.name: required with a namespace"))),
             (name, _) => name,
         };
@@ -136,8 +136,18 @@ impl Scope<'_> {
         }
     }
 
-    /// `namespace` is empty if none was written.
+    /// `metadata.name` without the namespace that may follow its dot.
+    fn short_name(&self) -> &str {
+        match self.name.split_once('.') {
+            Some((short, _)) if self.service_namespace != Some(NO_NAMESPACE) => short,
+            _ => self.name,
+        }
+    }
+
+    /// `name` is a short name or `NAME.NAMESPACE`. `namespace` is empty if none was written.
     fn mesh_name(&self, name: &str, namespace: &str) -> Result<String, String> {
+        let (name, namespace) = separate(name, namespace)?;
+
         let is_label = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         match (name, namespace) {
             (WILDCARD, WILDCARD) => Ok(WILDCARD.to_owned()),
@@ -156,8 +166,8 @@ impl Scope<'_> {
                 Err(format!("{namespace:?} is neither the name of a namespace nor {NO_NAMESPACE:?}"))
             }
             _ if name.contains(['_', '.']) => Err(format!(
-                "{name:?} is not a short name: write the service's name and its namespace separately, with the \
-                 namespace {NO_NAMESPACE:?} for a service outside Kubernetes"
+                "{name:?} is not a short name: write NAME or NAME.NAMESPACE, with the namespace {NO_NAMESPACE:?} for a \
+                 service outside Kubernetes"
             )),
             (_, "") => Ok(join(self.namespace, name)),
             _ => Ok(join(namespace, name)),
@@ -169,6 +179,24 @@ impl Scope<'_> {
             problems.push(Problem::invalid(format!("{path}: {problem}")));
             join(self.namespace, name)
         })
+    }
+}
+
+/// A mesh name as Events, warnings and conditions print it.
+pub(super) fn shown(mesh_name: &str, is_namespaced: bool) -> String {
+    if is_namespaced { dotted(mesh_name) } else { mesh_name.to_owned() }
+}
+
+/// Moves the namespace of `NAME.NAMESPACE` out of the name. Returns the name and the namespace.
+fn separate<'a>(name: &'a str, namespace: &'a str) -> Result<(&'a str, &'a str), String> {
+    match name.split_once('.') {
+        // The name of a service outside Kubernetes may have dots, and the source of audit mode is no service.
+        _ if namespace == NO_NAMESPACE || name == AUDIT_SOURCE => Ok((name, namespace)),
+        None | Some(("", _) | (_, "")) => Ok((name, namespace)),
+        Some((short, suffix)) if namespace.is_empty() || namespace == suffix => Ok((short, suffix)),
+        Some((_, suffix)) => {
+            Err(format!("{name:?} is in the namespace {suffix:?}, not in {namespace:?}: write only one of the two"))
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lictor_crds::policy::{AUDIT, Kind};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming};
 use lictor_types::namespace_wildcard::{ENABLING_META, OWNER_META};
-use lictor_types::namespaced::split;
+use lictor_types::namespaced::{dotted, split};
 use serde_json::{Value, json};
 
 use super::audit::{self, AUDIT_OWNER};
@@ -517,6 +517,7 @@ impl<'a> Planner<'a> {
                 for (_, synced) in
                     settled.filter(|(it, _)| wildcard.is_some_and(|wildcard| std::ptr::eq(*it, wildcard)))
                 {
+                    let target = dotted(target);
                     let message = format!(
                         "it does not apply to {target:?}, whose service-intentions entry no resource has written: delete \
                          that entry"

@@ -11,6 +11,7 @@ use lictor_types::{SourceIntention, intention_jwt};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::names::shown;
 use super::plan::Entries;
 use super::resource::{Problem, Reason, Resource};
 use super::workloads::Workloads;
@@ -180,9 +181,15 @@ impl KnownServices<'_> {
             Role::Target => "the calls that are sent there fail",
             Role::Remainder(_) => "the calls that this resource sends to no other service fail",
         };
+        let service = self.shown(service);
         let message =
             format!("no mesh service is named {service:?}, so {effect}: correct the name, or deploy the service");
         Err(Problem::new(Reason::UnknownService, message))
+    }
+
+    /// `mesh_name` as a message prints it.
+    pub(super) fn shown(&self, mesh_name: &str) -> String {
+        shown(mesh_name, self.workloads.is_namespaced())
     }
 
     /// The guards that the stored entries give `service`.
@@ -225,6 +232,8 @@ impl KnownServices<'_> {
             if let Some(other) =
                 strangers.filter_map(|pod| pod.identity.as_ref()).filter(|identity| *identity != name).min()
             {
+                let other = self.shown(other);
+                let name = self.shown(name);
                 let message = format!(
                     "Service {namespace}/{short} selects pods of the service {other:?}, to which the rules for {name:?} do \
                      not apply: annotate them with lictor.dev/services: {short:?} and recreate them"

@@ -41,17 +41,17 @@ async fn authorizer_must_exist_be_healthy_and_admit_the_service() {
     cluster.apply(ServiceDefaults, "shop/api", WITH_AUTHORIZER);
     let denied = "DeniesAll: all calls are denied: ";
     let condition = enforced(&mut cluster, ServiceDefaults).await;
-    assert_starts(&condition, &format!("{denied}its authorizer \"shop_opa\" does not exist"));
+    assert_starts(&condition, &format!("{denied}its authorizer \"opa.shop\" does not exist"));
 
     cluster.start("shop_opa");
     seed_chain(&cluster, "shop_opa", "tcp");
     seed_authorizer(&cluster, "critical", json!([]));
     let condition = enforced(&mut cluster, ServiceDefaults).await;
-    assert_starts(&condition, &format!("{denied}its authorizer \"shop_opa\" has no healthy instance"));
+    assert_starts(&condition, &format!("{denied}its authorizer \"opa.shop\" has no healthy instance"));
 
     seed_authorizer(&cluster, "passing", json!([]));
     let condition = enforced(&mut cluster, ServiceDefaults).await;
-    assert_starts(&condition, &format!("{denied}no intention allows \"shop_api\" to call its authorizer"));
+    assert_starts(&condition, &format!("{denied}no intention allows \"api.shop\" to call its authorizer"));
 
     let allowing = json!({ "SourceName": "shop_api", "DestinationName": "shop_opa", "Action": "allow" });
     seed_authorizer(&cluster, "passing", json!([allowing]));
@@ -59,12 +59,12 @@ async fn authorizer_must_exist_be_healthy_and_admit_the_service() {
 
     cluster.apply(ServiceDefaults, "shop/opa", "{protocol: http, externalAuth: {service: nosuch}}");
     let condition = enforced(&mut cluster, ServiceDefaults).await;
-    assert_starts(&condition, &format!("{denied}its authorizer \"shop_opa\" accepts no call, because its authorizer"));
+    assert_starts(&condition, &format!("{denied}its authorizer \"opa.shop\" accepts no call, because its authorizer"));
 }
 
 #[tokio::test]
 async fn ports_of_an_authorizers_intention_must_open_its_main_port() {
-    let denied = "DeniesAll: all calls are denied: the intention that lets \"shop_api\" call its authorizer";
+    let denied = "DeniesAll: all calls are denied: the intention that lets \"api.shop\" call its authorizer";
     let permissions = json!([{ "Action": "allow", "HTTP": { "PathPrefix": "/" } }]);
     for (protocol, mut intention, expected) in [
         ("tcp", json!({ "Ports": [9102, "metrics"] }), denied),
@@ -127,7 +127,7 @@ async fn name_that_no_service_has_is_reported_until_one_appears() {
         cluster.apply(kind, "shop/api", &spec);
 
         let condition = enforced(&mut cluster, kind).await;
-        assert_starts(&condition, "UnknownService: no mesh service is named \"shop_apl\"");
+        assert_starts(&condition, "UnknownService: no mesh service is named \"apl.shop\"");
         assert!(condition.contains(effect), "{condition}");
 
         cluster.start("shop_apl");

@@ -124,7 +124,7 @@ async fn namespaced_tenant_links_only_its_own_services() {
     cluster.apply(TerminatingGateway, "shop/foreign", "services: [{name: db}, {name: api, namespace: blog}]");
     settle(&cluster).await;
     cluster.assert_synced(TerminatingGateway, "shop/own", "Synced");
-    cluster.assert_synced(TerminatingGateway, "shop/foreign", "NotPermitted: a link to \"blog_api\"");
+    cluster.assert_synced(TerminatingGateway, "shop/foreign", "NotPermitted: a link to \"api.blog\"");
 }
 
 #[tokio::test]

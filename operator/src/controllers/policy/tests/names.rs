@@ -68,6 +68,24 @@ async fn every_field_that_names_a_service_gets_its_namespace() {
             json!({ "/Name": "consul_in", "/Listeners/0/Services/0/Name": "shop_web" }),
         ),
         (TerminatingGateway, "consul/out", "services: [{name: '*'}]", json!({ "/Services/0/Name": "*" })),
+        (ServiceDefaults, "shop/api.shop", "protocol: http", json!({ "/Name": "shop_api" })),
+        (ServiceDefaults, "consul/db.service.consul", "protocol: http", json!({ "/Name": "db" })),
+        (ServiceResolver, "shop/api.shop", "redirect: {namespace: blog}", json!({ "/Redirect/Service": "blog_api" })),
+        (ServiceResolver, "shop/api", "redirect: {service: b.blog}", json!({ "/Redirect/Service": "blog_b" })),
+        (ServiceResolver, "shop/api", "redirect: {service: b.service.consul}", json!({ "/Redirect/Service": "b" })),
+        (
+            ServiceResolver,
+            "shop/api",
+            "redirect: {service: b.blog, namespace: service.consul}",
+            json!({ "/Redirect/Service": "b.blog" }),
+        ),
+        (
+            ServiceResolver,
+            "shop/api",
+            "failover: {'*': {targets: [{service: b.blog, peer: east}]}}",
+            json!({ "/Failover/*/Targets/0/Service": "b.blog" }),
+        ),
+        (Registration, "db", "{node: vm, address: a, service: {name: db.eu}}", json!({ "/Service/Service": "db.eu" })),
         (Registration, "db", machine, json!({ "/Service/Service": "db" })),
         (
             Registration,
@@ -91,7 +109,20 @@ async fn every_field_that_names_a_service_gets_its_namespace() {
 async fn admission_and_the_controller_give_the_same_verdict() {
     let to = |destination: &str| intentions(destination, "{name: web, action: allow}");
     let from = |source: &str| intentions("name: api", &format!("{{{source}, action: allow}}"));
-    let cases: [(Kind, &str, Option<&str>, String, &str); 16] = [
+    let cases: [(Kind, &str, Option<&str>, String, &str); 23] = [
+        (ServiceIntentions, "shop/x", None, to("name: api.shop"), ""),
+        (ServiceIntentions, "shop/x", None, to("name: api.shop, namespace: shop"), ""),
+        (ServiceIntentions, "shop/x", None, from("name: '*.blog'"), ""),
+        (ServiceIntentions, "shop/x", None, to("name: api.blog"), "NotPermitted: the destination \"api\" of"),
+        (ServiceDefaults, "shop/api.blog", None, "{}".to_owned(), "NotPermitted: the destination \"api\" of"),
+        (ServiceIntentions, "shop/x", None, from("name: web."), "Invalid: spec.sources[0]: \"web.\" is not a short"),
+        (
+            ServiceIntentions,
+            "shop/x",
+            None,
+            from("name: web.shop, namespace: blog"),
+            "Invalid: spec.sources[0]: \"web.shop\" is in the namespace",
+        ),
         (ServiceIntentions, "shop/x", None, to("name: api, namespace: shop"), ""),
         (ServiceIntentions, "shop/x", None, to("name: '*'"), ""),
         (ServiceIntentions, "shop/x", None, from("name: '*', namespace: '*'"), ""),

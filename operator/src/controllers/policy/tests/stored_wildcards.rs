@@ -149,7 +149,7 @@ async fn invalid_wildcard_denies_the_callers_that_it_may_mean_and_says_so() {
     for (mistake, expected) in [
         ("{name: web, action: deny}, {name: web, action: deny}", "+shop_* -shop_web"),
         ("{name: web, action: allow}, {name: web, action: deny}", "+shop_* -shop_web"),
-        ("{name: web.shop, action: deny}", "-*"),
+        ("{name: web.shop, namespace: blog, action: deny}", "-*"),
         ("{name: web, namespace: '*', action: deny}", "-*"),
     ] {
         let mut cluster = MeshCluster::new(KUBERNETES);

@@ -128,7 +128,7 @@ async fn invalid_wildcard_denies_the_callers_that_it_may_mean_in_each_entry() {
     for (sources, expected) in [
         (beside_all("{name: web, action: allow}, {name: web, action: deny}"), "+shop_api -shop_web"),
         (beside_all("{name: web, action: dney}"), "+shop_api -shop_web"),
-        (beside_all("{name: web.shop, action: deny}"), "-*"),
+        (beside_all("{name: web.shop, namespace: blog, action: deny}"), "-*"),
         (by_request.to_owned(), "-shop_web"),
         ("{name: 'we*', action: allow}".to_owned(), "-shop_api -shop_web"),
     ] {
@@ -201,7 +201,7 @@ async fn wildcard_neither_replaces_an_entry_of_the_api_nor_one_whose_resource_th
     cluster.assert_synced(
         ServiceIntentions,
         "shop/all",
-        "ExternallyManagedConfigError: it does not apply to \"shop_web\"",
+        "ExternallyManagedConfigError: it does not apply to \"web.shop\"",
     );
 
     let mut lagging = cluster.snapshot();
