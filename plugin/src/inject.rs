@@ -8,10 +8,11 @@ use clap::Args;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, Namespace, Pod, ResourceQuota, Service};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use lictor_crds::v1alpha1::{ConsulDatacenter, Redirect};
+use lictor_crds::v1alpha1::{ConsulDatacenter, Naming, Redirect};
 use lictor_operator::admission::{AdmissionContext, CachedNamespace, CachedService, Verdict, review_pod};
 use lictor_operator::migrate::{self, Manifest};
 use lictor_operator::shared::{assume_domain, typed};
+use lictor_types::namespaced::dotted;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -193,6 +194,7 @@ impl Input {
     }
 
     fn decide(&self) -> Vec<Decision> {
+        let is_namespaced = self.datacenters.iter().any(|it| it.spec.naming() == Naming::Namespaced);
         let decide = |(kind, pod): &(String, Pod)| {
             let namespace = pod.namespace().unwrap_or_default();
             let undeclared = CachedNamespace { name: namespace.clone(), ..CachedNamespace::default() };
@@ -211,7 +213,8 @@ impl Input {
                 Verdict::Refuse(why) => ("refused", why.clone()),
                 Verdict::Inject { services, is_transparent } => {
                     let mode = if *is_transparent { "transparent mode" } else { "explicit upstreams" };
-                    ("injected", format!("joins the mesh as {}, with {mode}", services.join(", ")))
+                    let names = services.iter().map(|it| if is_namespaced { dotted(it) } else { it.clone() });
+                    ("injected", format!("joins the mesh as {}, with {mode}", Vec::from_iter(names).join(", ")))
                 }
             };
             let (kind, name, patch) = (kind.clone(), pod.name_any(), json!(review.patch));
@@ -295,7 +298,7 @@ spec: {containers: [{name: a}]}
 
         for (version, expected) in [
             ("v1", "Pod demo/shared: injected: joins the mesh as "),
-            ("v1", ", with transparent mode"),
+            ("v1", "Deployment demo/web: injected: joins the mesh as web.demo, with transparent mode"),
             ("v1alpha1", "Deployment demo/web: refused: namespace \"demo\" may not join"),
             ("v1alpha1", "calls by Service name would be plain text"),
         ] {

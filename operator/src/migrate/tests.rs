@@ -349,11 +349,14 @@ fn port_name_gives_routes_their_protocol_only_under_the_profile_kubernetes() {
 fn example_shop_works_in_two_namespaces() {
     let shop = include_str!("../../../examples/shop/shop.yaml");
     let staging = shop.replace("\nmetadata:\n", "\nmetadata:\n  namespace: staging\n");
-    let all = format!("{shop}---\n{staging}{}", datacenter("profile: Kubernetes"));
+    let labelled = ["shop", "staging"].map(|name| {
+        format!("---\n{{apiVersion: v1, kind: Namespace, metadata: {{name: {name}, labels: {{lictor.dev/inject: enabled}}}}}}\n")
+    });
+    let all = format!("{shop}---\n{staging}{}{}", labelled.concat(), datacenter("profile: Kubernetes"));
     let messages: Vec<_> = report(&all).findings.into_iter().flat_map(|finding| finding.messages).collect();
     let joins = |namespace| {
         ["db", "payments", "orders", "frontend", "shopper"]
-            .map(|it| format!("joins the mesh as {namespace}_{it}, with transparent mode"))
+            .map(|it| format!("joins the mesh as {it}.{namespace}, with transparent mode"))
     };
     assert_eq!(messages, ["shop", "staging"].map(joins).concat());
 }

@@ -88,7 +88,9 @@ pub(super) fn review<'a>(input: &'a Input, meshes: &[Mesh<'_>], findings: &mut [
             Verdict::Refuse(error) => finding.note(Outcome::Refused, error),
             Verdict::Inject { services, is_transparent } => {
                 let mode = if is_transparent { "transparent mode" } else { "explicit upstreams" };
-                finding.note(Outcome::Works, format!("joins the mesh as {}, with {mode}", services.join(", ")));
+                let shown = |service: &String| mesh.map_or_else(|| service.clone(), |it| meshes[it].shown(service));
+                let names = Vec::from_iter(services.iter().map(shown)).join(", ");
+                finding.note(Outcome::Works, format!("joins the mesh as {names}, with {mode}"));
                 members.extend(mesh.map(|mesh| Member { workload, mesh, services, upstreams, is_transparent }));
             }
         }
@@ -272,7 +274,8 @@ fn missing_sidecar(
         let mesh = mesh?;
         let is_used = |it: &&String| called.contains(&(mesh, it.as_str())) || meshes[mesh].mentions(it);
         let is_provided = |it: &&String| meshes[mesh].observed.claims.contains_key(*it);
-        format!("an upstream or a resource names {:?}", services.iter().find(|it| is_used(it) && !is_provided(it))?)
+        let missing = services.iter().find(|it| is_used(it) && !is_provided(it))?;
+        format!("an upstream or a resource names {:?}", meshes[mesh].shown(missing))
     };
     Some(format!(
         "gets no sidecar, although {evidence}: label the namespace {INJECT}=enabled, or annotate the pod template with \

@@ -314,7 +314,6 @@ mod tests {
         with_permissions["Action"] = Value::Null;
         for (source, changes, intentions, expected) in [
             ("shop_web", json!({"Reporter": "Source"}), none(), "only the caller reported"),
-            ("", json!({"MTLSShare": 0.0}), json!([intention("*", "*", "allow")]), "plain-text"),
             (HIDDEN_PEER, json!({}), none(), "the token cannot read"),
             ("web.west.peer", json!({}), none(), "at a peer"),
             (OTHER_PEERS, json!({}), none(), "too many callers"),
@@ -328,6 +327,15 @@ mod tests {
             assert_has(&suggestion.warnings.join("\n"), expected);
             assert_eq!(suggestion.manifests.len(), 0, "{expected}");
         }
+    }
+
+    #[test]
+    fn plain_text_caller_gets_no_intention() {
+        let rows = json!([calls("", "shop_api", json!({"MTLSShare": 0.0}))]);
+
+        let suggestion = run("Kubernetes", false, [rows, json!([]), json!([])]);
+
+        assert_eq!((suggestion.manifests.len(), suggestion.added.len()), (0, 0));
     }
 
     #[test]

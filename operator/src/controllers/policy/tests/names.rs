@@ -112,7 +112,7 @@ async fn admission_and_the_controller_give_the_same_verdict() {
     let cases: [(Kind, &str, Option<&str>, String, &str); 23] = [
         (ServiceIntentions, "shop/x", None, to("name: api.shop"), ""),
         (ServiceIntentions, "shop/x", None, to("name: api.shop, namespace: shop"), ""),
-        (ServiceIntentions, "shop/x", None, from("name: '*.blog'"), ""),
+        (ServiceIntentions, "shop/x", None, from("name: web.blog"), ""),
         (ServiceIntentions, "shop/x", None, to("name: api.blog"), "NotPermitted: the destination \"api\" of"),
         (ServiceDefaults, "shop/api.blog", None, "{}".to_owned(), "NotPermitted: the destination \"api\" of"),
         (ServiceIntentions, "shop/x", None, from("name: web."), "Invalid: spec.sources[0]: \"web.\" is not a short"),
@@ -179,6 +179,19 @@ async fn admission_and_the_controller_give_the_same_verdict() {
             cluster.assert_synced(*kind, id, rejection.as_deref().unwrap_or(STORED));
         }
     }
+}
+
+#[tokio::test]
+async fn dotted_wildcard_is_every_service_of_its_namespace() {
+    let mut cluster = MeshCluster::new(KUBERNETES);
+    for service in ["blog_web", "blog_feed", "shop_web"] {
+        cluster.start(service);
+    }
+
+    cluster.apply(ServiceIntentions, "shop/x", &intentions("name: api", "{name: '*.blog', action: allow}"));
+    cluster.sync().await;
+
+    assert_eq!(cluster.sources("shop_api"), "+blog_feed +blog_web");
 }
 
 #[tokio::test]

@@ -103,7 +103,7 @@ fn datacenter_is_selected_by_annotation_or_namespace() {
         by_namespace.annotations(json!({ DATACENTER: "consul/both" })).admit().audience(),
         "lictor://consul/both"
     );
-    among(&[]).assert_refused("create one");
+    among(&[]).assert_refused("datacenter.create=true");
 
     let mut young = Case::new();
     young.datacenters[0]["status"] = Value::Null;
