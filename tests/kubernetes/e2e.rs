@@ -150,6 +150,7 @@ fn tutorial() {
         phase("benchmark", 400, shop::benchmark).only_when_named(),
         phase("tutorial", 480, tutorial::commands_print_the_documented_output),
         phase("traffic", 60, observation::stat_and_ui_count_the_calls),
+        phase("values", 90, tutorial::upgrade_without_create_is_rejected),
         phase("gateway", 360, gateway::changes_fail_no_request).full_only(),
         phase("host-gateway", 300, host_gateway::reports_what_keeps_it_from_serving),
         phase("shop", 90, shop::is_encrypted_and_follows_intentions),

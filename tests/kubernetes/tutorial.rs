@@ -13,6 +13,7 @@ use crate::{
     conformance::upstream,
     harness::{CONTROL_PLANE_NODE, Harness, Outcome, repository},
     images::LictorImage,
+    manifests::SYSTEM,
     plugin, seconds,
 };
 
@@ -59,6 +60,26 @@ pub(crate) fn commands_print_the_documented_output(fixture: &Fixture) -> Outcome
         return Err(format!("{PAGE} has no commands"));
     }
     harness.log(&format!("summary: ran {count} commands of {PAGE}"));
+    Ok(())
+}
+
+/// Helm would otherwise remove the profile from the tutorial's datacenter.
+pub(crate) fn upgrade_without_create_is_rejected(Fixture { harness, .. }: &Fixture) -> Outcome {
+    let chart = repository().join("charts/lictor").display().to_string();
+    let upgrade = |values: &str| {
+        let command = ["helm", "upgrade", "lictor", &chart, "-n", SYSTEM, "--dry-run=server", "--set", values];
+        harness.run(seconds(30), &command)
+    };
+
+    upgrade("datacenter.create=true")?;
+    upgrade("datacenter.name=dc1,datacenter.spec.profile=Kubernetes,datacenter.spec.inject.namespaces={shop}")?;
+
+    for values in ["datacenter.name=dc1", "datacenter.name=dc1,datacenter.spec.profile=Kubernetes"] {
+        match upgrade(values) {
+            Err(error) if error.contains("was made with datacenter.create=true") => {}
+            other => return Err(format!("an upgrade with {values} was not rejected: {other:?}")),
+        }
+    }
     Ok(())
 }
 

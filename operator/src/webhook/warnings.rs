@@ -46,8 +46,8 @@ pub(super) fn datacenter(request: &AdmissionRequest<DynamicObject>) -> Vec<Strin
     // The default differs between the API versions, so a write can change the profile without naming one.
     if let Some(old) = old_spec.map(profile_of).filter(|old| *old != profile) {
         warnings.push(format!(
-            "spec.profile changes from {old} to {profile}, which can rename services and interrupt their calls: if \
-             that is not intended, set spec.profile: {old} before any pod is replaced"
+            "spec.profile changes from {old} to {profile}, which can rename services and interrupt their calls at \
+             once: if that is not intended, set spec.profile: {old} now"
         ));
     }
 

@@ -11,14 +11,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::core::v1::Namespace;
-use kube::Api;
 use kube::api::ListParams;
 use kube::core::{Selector, SelectorExt};
+use kube::{Api, ResourceExt};
 use lictor_crds::v1alpha1::{ConsulDatacenter, INJECT_LABEL};
 use lictor_operator::admission::CachedNamespace;
 use lictor_operator::shared::{CREATE_DATACENTER, holder_of, how_to_join};
 
-use super::{audit, outcome, permissive};
+use super::{audit, outcome, permissive, policies};
 use crate::checks::Check;
 use crate::cluster::{Cluster, list};
 use crate::datacenter::Datacenter;
@@ -34,6 +34,8 @@ struct Subject {
     /// As it is with the label.
     labelled: CachedNamespace,
     has_label: bool,
+    /// Without the label, a namespace can be a member by the datacenter's list or selector.
+    is_member: bool,
     /// The one that it joins.
     datacenter: Datacenter,
 }
@@ -46,6 +48,7 @@ pub(super) async fn check(cluster: &Cluster, name: &str) -> Vec<Check> {
     };
 
     let mut checks = vec![subject.membership()];
+    checks.extend(subject.pause());
     let mut add = |name, results| checks.extend(outcome(name, results));
     add("webhook", webhook(cluster, &subject).await);
     add("workloads", workloads::check(cluster, &subject).await);
@@ -53,6 +56,10 @@ pub(super) async fn check(cluster: &Cluster, name: &str) -> Vec<Check> {
     add("sidecars", progress::sidecars(cluster, &subject).await);
     add("permissive", progress::permissive_services(cluster, &subject).await);
     add("callers", progress::plain_callers(cluster, &subject).await);
+    // While the namespace is relaxed, no intention is enforced, and the findings of its annotations say so once.
+    if !progress::is_relaxed(&subject) {
+        add("policies", policies::findings(cluster, Some(name)).await.map(|(findings, _)| findings));
+    }
 
     checks.extend(permissive::finding(&subject.object));
     checks.extend(audit::finding(&subject.object));
@@ -76,8 +83,10 @@ impl Subject {
         let datacenters = list(&api, ListParams::default(), "ConsulDatacenters").await?;
         let datacenters: Vec<_> = datacenters.into_iter().map(Arc::new).collect();
 
+        let is_member = holder_of(&CachedNamespace::from(&object), &datacenters).is_some();
+
         Ok(match (holder_of(&labelled, &datacenters), datacenters.first()) {
-            (Some(holder), _) => Ok(Self { datacenter: holder.clone().into(), object, labelled, has_label }),
+            (Some(holder), _) => Ok(Self { datacenter: holder.clone().into(), object, labelled, has_label, is_member }),
             (None, None) => Err(Check::failed(MEMBERSHIP, "no ConsulDatacenter exists", CREATE_DATACENTER)),
             (None, Some(first)) => {
                 let first = Datacenter::from(ConsulDatacenter::clone(first));
@@ -99,9 +108,23 @@ impl Subject {
             Check::failed(MEMBERSHIP, message, "find the cause").with_command(datacenter.command("doctor"))
         } else if self.has_label {
             Check::ok(MEMBERSHIP, format!("{name} has the label, and is a member of {datacenter}"))
+        } else if let Some(other) = self.object.labels().get(INJECT_LABEL.0) {
+            let message = format!("{name} has the label lictor.dev/inject={other}, which gives no pod a sidecar");
+            Check::warning(MEMBERSHIP, message, format!("to join {datacenter}, give it the value enabled"))
         } else {
-            Check::ok(MEMBERSHIP, format!("with the label lictor.dev/inject=enabled, {name} joins {datacenter}"))
+            Check::ok(
+                MEMBERSHIP,
+                format!("{name} has no label yet; with lictor.dev/inject=enabled it joins {datacenter}"),
+            )
         }
+    }
+
+    fn pause(&self) -> Option<Check> {
+        let datacenter = &self.datacenter;
+        let message =
+            format!("{datacenter} is paused, so no change of an annotation or a policy resource takes effect");
+
+        datacenter.spec.paused.then(|| Check::warning("paused", message, "set spec.paused to false"))
     }
 }
 

@@ -13,7 +13,8 @@ pub(super) fn finding(namespace: &Namespace) -> Option<Check> {
     match namespace.annotations().get(MTLS_MODE)?.as_str() {
         STRICT => None,
         PERMISSIVE => {
-            let message = format!("namespace {name} accepts calls without mTLS, to which no intention applies");
+            let message =
+                format!("namespace {name} is annotated to accept calls without mTLS, to which no intention applies");
             let fix = format!(
                 "once 'kubectl lictor doctor -n {name}' names no pod or caller without a sidecar, require mTLS"
             );

@@ -16,7 +16,16 @@ use crate::output::counted;
 const FINDINGS_MAX: usize = 20;
 
 pub(super) async fn check(cluster: &Cluster) -> Result<Vec<Check>> {
-    let lists = try_join_all(Kind::ALL.iter().map(|kind| cluster.policies(*kind, None))).await?;
+    let (mut checks, resources) = findings(cluster, None).await?;
+    if checks.is_empty() {
+        checks.push(Check::ok("policies", format!("{}, all synced and enforced", counted(resources, "resource"))));
+    }
+    Ok(checks)
+}
+
+/// The problems of the resources in `namespace`, or in all, and the number of resources.
+pub(super) async fn findings(cluster: &Cluster, namespace: Option<&str>) -> Result<(Vec<Check>, usize)> {
+    let lists = try_join_all(Kind::ALL.iter().map(|kind| cluster.policies(*kind, namespace))).await?;
     let resources = Kind::ALL.iter().zip(&lists).flat_map(|(kind, list)| list.iter().map(move |it| (*kind, it)));
     let mut checks: Vec<Check> = resources.filter_map(|(kind, resource)| finding(kind, resource)).collect();
     // Failures first, so that the cut never hides the last of them.
@@ -26,11 +35,7 @@ pub(super) async fn check(cluster: &Cluster) -> Result<Vec<Check>> {
         let check = Check::warning("policies", format!("{more} more resources have a problem"), "list them");
         checks.push(check.with_command("kubectl get lictor -A"));
     }
-    if checks.is_empty() {
-        let count = counted(lists.iter().map(Vec::len).sum(), "resource");
-        checks.push(Check::ok("policies", format!("{count}, all synced and enforced")));
-    }
-    Ok(checks)
+    Ok((checks, lists.iter().map(Vec::len).sum()))
 }
 
 /// A source `*` matches no peer, so it does not protect an export from a default of allow.

@@ -1,10 +1,15 @@
 //! The first step: the calling pod and its sidecar.
 
+use std::sync::Arc;
+
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::ListParams;
 use kube::core::Selector;
 use kube::{Api, ResourceExt};
+use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_operator::admission::CachedNamespace;
+use lictor_operator::shared::holder_of;
 use serde_json::json;
 
 use super::Step;
@@ -52,9 +57,28 @@ pub(super) fn describe(caller: &Sidecar, scope: Scope<'_>) -> Check {
     Check::ok(STEP, format!("{caller} calls as {}, {mode}", scope.short(caller.service())))
 }
 
-pub(super) fn without_sidecar(pod: &Pod) -> Check {
+pub(super) async fn without_sidecar(cluster: &Cluster, pod: &Pod) -> Check {
     let message = format!("{} has no sidecar, so its calls are plain text", pods::qualified(pod));
+    let namespace = pod.namespace().unwrap_or_default();
+
+    // There, admission would reject a pod with the annotation.
+    if is_member(cluster, &namespace).await == Some(false) {
+        let check = Check::warning(STEP, message, "for mTLS, add its namespace to the mesh; this shows how");
+        return check.with_command(format!("kubectl lictor doctor -n {namespace}"));
+    }
+
     annotate(Check::warning(STEP, message, "for mTLS, request a sidecar"), pod, "lictor.dev/inject", "true")
+}
+
+/// Whether a datacenter takes the pods of `namespace`. `None` if the user cannot read that.
+async fn is_member(cluster: &Cluster, namespace: &str) -> Option<bool> {
+    let namespace = Api::<Namespace>::all(cluster.client.clone()).get(namespace).await.ok()?;
+
+    let api = Api::<ConsulDatacenter>::all(cluster.client.clone());
+    let datacenters = list(&api, ListParams::default(), "ConsulDatacenters").await.ok()?;
+    let datacenters: Vec<_> = datacenters.into_iter().map(Arc::new).collect();
+
+    Some(holder_of(&CachedNamespace::from(&namespace), &datacenters).is_some())
 }
 
 /// Stops if the application runs as the sidecar's user, which the redirection exempts.

@@ -29,7 +29,7 @@ pub(super) struct Receivers {
 
 /// Traces the call of a pod without a sidecar.
 pub(super) async fn follow(cluster: &Cluster, pod: &Pod, target: &Target, checks: &mut Vec<Check>) -> Step<()> {
-    checks.push(caller::without_sidecar(pod));
+    checks.push(caller::without_sidecar(cluster, pod).await);
     if target.consul_service().is_some_and(|name| name.is_virtual) {
         let message = format!("{} is a virtual address, which only a transparent sidecar can reach", target.host);
         return Err(Check::failed(route::STEP, message, "request a sidecar, or dial a Service").into());

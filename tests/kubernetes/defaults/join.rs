@@ -33,6 +33,7 @@ pub(crate) fn shop_reaches_default_deny_without_a_failed_call(Fixture { harness,
     let from_inside = harness.start_load("inside", &shopper, FRONTEND, CALLS_PER_SECOND, 5)?;
     wait_until_every_call_is_observed(harness)?;
     require_that_the_outsider_is_named(harness)?;
+    require_that_commands_take_each_spelling(harness)?;
 
     let outside = from_outside.stop_without_loss(harness)?;
     observation::require_complete(&outside)?;
@@ -52,6 +53,7 @@ pub(crate) fn shop_reaches_default_deny_without_a_failed_call(Fixture { harness,
     }
 
     guide.run("Check")?;
+    plugin::check(harness, "doctor -n shop", 0, "is a member of")?;
     capture::post_and_find_no_plain_text(harness, &shopper, FRONTEND, 5)?;
     harness.log(&format!("summary: from no mesh to default deny: outside, {outside}; inside, {inside}"));
     Ok(())
@@ -104,6 +106,27 @@ fn require_that_the_outsider_is_named(harness: &Harness) -> Outcome {
             |line: &str| line.contains("frontend has plain-text calls") && line.contains("deployment/batch.legacy");
         if !output.lines().any(is_named) {
             return Err(format!("`{line}` does not name the caller outside the mesh"));
+        }
+    }
+    Ok(())
+}
+
+/// Each command finds the service under each of its names, and never prints the stored one.
+fn require_that_commands_take_each_spelling(harness: &Harness) -> Outcome {
+    for name in ["payments", "payments.shop", "shop_payments"] {
+        let lines = [
+            format!("stat services {name}"),
+            format!("edges {name}"),
+            format!("changes {name}"),
+            format!("tap {name} --duration 2s"),
+            format!("tap orders --to {name} --duration 2s"),
+        ];
+
+        for line in lines {
+            let output = plugin::check(harness, &format!("-n shop {line}"), 0, "payments")?;
+            if !output.contains("payments") || output.contains("shop_payments") {
+                return Err(format!("`{line}` does not show the service under its name:\n{output}"));
+            }
         }
     }
     Ok(())

@@ -30,12 +30,29 @@ const WINDOW: Duration = Duration::from_hours(24);
 /// Names the pods that still need a sidecar, with the commands that give them one without a failed call.
 pub(super) async fn sidecars(cluster: &Cluster, subject: &Subject) -> Result<Vec<Check>> {
     let name = subject.name();
+    let label = format!("kubectl label --overwrite namespace {name} lictor.dev/inject=enabled");
+    let has_sidecars = !injected(cluster, subject).await?.is_empty();
+    if has_sidecars && !subject.is_member {
+        let message =
+            format!("{name} has pods with a sidecar, but is no member, so its policy resources have no effect");
+        return Ok(vec![Check::failed("sidecars", message, "restore its label").with_command(label)]);
+    }
+
     let api = Api::<PartialObjectMeta<Pod>>::namespaced(cluster.client.clone(), name);
     let params = ListParams::default().labels(&format!("!{INJECTED_LABEL},!{OWNER_LABEL}")).fields(UNFINISHED);
     let mut pods = list(&api, params, "pods").await?;
     pods.retain(|pod| requests_sidecar(pod.annotations(), true));
     if pods.is_empty() {
         return Ok(vec![Check::ok("sidecars", "no pod lacks a sidecar, unless it declines one")]);
+    }
+
+    let names = some_of(pods.iter().map(ResourceExt::name_any));
+    let message = format!("there is no sidecar in {}: {names}", counted(pods.len(), "pod"));
+
+    // The annotations would open every service of a namespace that is already enforced.
+    if has_sidecars && subject.has_label && !is_relaxed(subject) {
+        let fix = "allow the calls to and from them with intentions, then replace them";
+        return Ok(vec![Check::warning("sidecars", message, fix).with_command(restart_commands(&pods))]);
     }
 
     let mut commands = Vec::new();
@@ -45,32 +62,38 @@ pub(super) async fn sidecars(cluster: &Cluster, subject: &Subject) -> Result<Vec
         ));
     }
     if !subject.has_label {
-        commands.push(format!("kubectl label --overwrite namespace {name} lictor.dev/inject=enabled"));
+        commands.push(label);
     }
     commands.push(restart_commands(&pods));
 
-    let names = some_of(pods.iter().map(ResourceExt::name_any));
-    let message = format!("there is no sidecar in {}: {names}", counted(pods.len(), "pod"));
-    let fix = "replace them while the namespace is permissive and in audit mode, so that no call is denied";
+    let fix = "replace them while the namespace is permissive and in audit mode, which admits every caller";
     Ok(vec![Check::warning("sidecars", message, fix).with_command(commands.join("\n"))])
 }
 
 /// Compares the annotation with what the servers store.
 pub(super) async fn permissive_services(cluster: &Cluster, subject: &Subject) -> Result<Vec<Check>> {
-    if !has_annotation(subject, MTLS_MODE, PERMISSIVE) {
+    let is_permissive = has_annotation(subject, MTLS_MODE, PERMISSIVE);
+    if !is_permissive && injected(cluster, subject).await?.is_empty() {
         return Ok(Vec::new());
     }
 
     let datacenter = &subject.datacenter;
     let scope = Scope::new(datacenter, subject.name());
     let modes = MtlsModes::read(&Servers::connect(cluster, datacenter).await?).await?;
-    let mut strict = mesh_services(cluster, subject, scope).await?;
-    strict.retain(|service| !modes.is_permissive(service));
-    if strict.is_empty() {
+    let mut differing = mesh_services(cluster, subject, scope).await?;
+    differing.retain(|service| modes.is_permissive(service) != is_permissive);
+    if differing.is_empty() {
         return Ok(Vec::new());
     }
 
-    let names = some_of(strict.iter().map(|service| scope.short(service)));
+    let names = some_of(differing.iter().map(|service| scope.short(service)));
+    if !is_permissive {
+        let message = format!("these services accept calls without mTLS, to which no intention applies: {names}");
+        let fix = "remove mutualTLSMode from their ServiceDefaults or the ProxyDefaults; if none has it, check that the \
+                   operator runs";
+        return Ok(vec![Check::warning("permissive", message, fix)]);
+    }
+
     let message = format!("despite the annotation {MTLS_MODE}, these services reset calls without mTLS: {names}");
     let fix = "a ServiceDefaults with a mutualTLSMode, and an entry that was written through the API, keep their mode; \
                for other causes, read the datacenter's Events";
@@ -122,6 +145,11 @@ async fn injected(cluster: &Cluster, subject: &Subject) -> Result<Vec<Sidecar>> 
     let api = Api::<Pod>::namespaced(cluster.client.clone(), subject.name());
     let params = ListParams::default().labels(&format!("{INJECTED_LABEL}=true")).fields(UNFINISHED);
     Ok(list(&api, params, "the injected pods").await?.into_iter().filter_map(Sidecar::of).collect())
+}
+
+/// Whether an annotation admits callers that have no mTLS or no intention.
+pub(super) fn is_relaxed(subject: &Subject) -> bool {
+    has_annotation(subject, MTLS_MODE, PERMISSIVE) || has_annotation(subject, INTENTIONS_MODE, AUDIT)
 }
 
 fn has_annotation(subject: &Subject, key: &str, value: &str) -> bool {

@@ -58,7 +58,7 @@ async fn namespace_without_sidecars_shows_what_breaks_and_what_stays_unprotected
     let report = report(&api).await;
 
     for expected in [
-        "with the label lictor.dev/inject=enabled, shop joins consul/dc1",
+        "shop has no label yet; with lictor.dev/inject=enabled it joins consul/dc1",
         "the new pods of 3 workloads get a sidecar",
         "deployment/agent gets no sidecar",
         "deployment/web: the sidecar resets callers of the LoadBalancer Service \"web\"",
@@ -90,4 +90,59 @@ async fn namespace_whose_pods_would_be_rejected_or_skipped_fails() {
 
         assert_has(&report(&api).await, expected);
     }
+}
+
+/// Adds a pod of `orders` with a sidecar, and reports against servers that store `defaults`.
+async fn report_with_sidecar(api: &FakeApi, defaults: Value) -> String {
+    let mut pod = json!(testing::pod("shop_orders", &[], Some(json!({}))));
+    pod["metadata"]["namespace"] = json!("shop");
+    pod["metadata"]["labels"]["lictor.dev/injected"] = json!("true");
+    api.hold("/api/v1/namespaces/shop/pods/shop_orders-5d-x", pod);
+    api.hold(
+        "/api/v1/namespaces/consul/secrets/dc1-bootstrap-token",
+        json!({"metadata": {}, "data": {"token": "dA=="}}),
+    );
+
+    let mut cluster = testing::cluster(api);
+    let stored = ("/v1/config/service-defaults".to_owned(), defaults.to_string().into_bytes());
+    cluster.fakes.insert(String::new(), [stored].into());
+    check(&cluster, "shop").await.iter().map(Check::text).collect::<Vec<_>>().join("\n")
+}
+
+#[tokio::test]
+async fn namespace_without_annotations_that_is_still_open_is_reported() {
+    let mut spec = v1();
+    spec["paused"] = json!(true);
+    let api = cluster_with(&spec, &json!({"lictor.dev/inject": "enabled"}));
+    let status = json!({"conditions": [condition("Enforced", "False", "Audit")]});
+    let intentions = json!({"metadata": {"name": "orders", "namespace": "shop"}, "status": status});
+    api.hold("/apis/consul.hashicorp.com/v1alpha1/namespaces/shop/serviceintentions/orders", intentions);
+
+    let report = report_with_sidecar(&api, json!([{"Name": "shop_orders", "MutualTLSMode": "permissive"}])).await;
+
+    assert_has(&report, "consul/dc1 is paused");
+    assert_has(&report, "accept calls without mTLS, to which no intention applies: orders");
+    assert_has(&report, "ServiceIntentions shop/orders is not enforced");
+}
+
+#[tokio::test]
+async fn stray_pod_is_no_reason_to_open_an_enforced_namespace() {
+    let api = cluster_with(&v1(), &json!({"lictor.dev/inject": "enabled"}));
+    let stray = json!({"metadata": {"name": "stray", "namespace": "shop"}, "spec": {"containers": [{"name": "a"}]}});
+    api.hold("/api/v1/namespaces/shop/pods/stray", stray);
+
+    let report = report_with_sidecar(&api, json!([])).await;
+
+    assert_has(&report, "# recreate the pod shop/stray");
+    assert!(!report.contains("permissive"), "{report}");
+}
+
+#[tokio::test]
+async fn lost_or_misspelled_label_is_reported() {
+    let api = cluster_with(&v1(), &json!({"lictor.dev/inject": "true"}));
+
+    let report = report_with_sidecar(&api, json!([])).await;
+
+    assert_has(&report, "WARN  membership   shop has the label lictor.dev/inject=true");
+    assert_has(&report, "FAIL  sidecars     shop has pods with a sidecar, but is no member");
 }

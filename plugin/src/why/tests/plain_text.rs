@@ -48,6 +48,17 @@ async fn pod_without_a_sidecar_is_stopped_only_by_a_strict_port() {
 }
 
 #[tokio::test]
+async fn pod_outside_the_members_is_not_told_to_request_a_sidecar() {
+    let mut fixture = Fixture::transparent();
+    fixture.caller["spec"]["initContainers"] = json!([]);
+    fixture.api.hold("/api/v1/namespaces/demo", json!({"metadata": {"name": "demo"}}));
+
+    let report = fixture.report("https://www.example.com").await.to_string();
+
+    assert!(report.contains("kubectl lictor doctor -n demo") && !report.contains("annotations"), "{report}");
+}
+
+#[tokio::test]
 async fn calls_that_skip_the_sidecar_of_the_caller_are_reset_too() {
     let mut excluded_user = Fixture::new(&[], Some(json!({"excludeUids": [7]})));
     excluded_user.caller["spec"]["securityContext"] = json!({"runAsUser": 7});
