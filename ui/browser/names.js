@@ -14,7 +14,7 @@ export function nameTests({ open, get, put }) {
   /** Waits until the page shows the service, and no stored form. */
   async function assertOneName(page) {
     const main = page.getByRole("main");
-    await main.getByText(/orders\.bazaar|^bazaar\b/).first().waitFor();
+    await main.getByText(/orders\.bazaar|^bazaar\b/).locator("visible=true").first().waitFor();
     await main.getByText("Loading…").first().waitFor({ state: "detached" });
     await main.getByText(STORED).first().waitFor({ state: "detached" });
   }
