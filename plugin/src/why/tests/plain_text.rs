@@ -48,7 +48,7 @@ async fn pod_without_a_sidecar_is_stopped_only_by_a_strict_port() {
 }
 
 #[tokio::test]
-async fn pod_outside_the_members_is_not_told_to_request_a_sidecar() {
+async fn fix_for_a_pod_outside_the_members_is_no_annotation() {
     let mut fixture = Fixture::transparent();
     fixture.caller["spec"]["initContainers"] = json!([]);
     fixture.api.hold("/api/v1/namespaces/demo", json!({"metadata": {"name": "demo"}}));
