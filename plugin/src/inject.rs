@@ -194,7 +194,7 @@ impl Input {
     }
 
     fn decide(&self) -> Vec<Decision> {
-        let is_namespaced = self.datacenters.iter().any(|it| it.spec.naming() == Naming::Namespaced);
+        let is_namespaced = self.datacenters.iter().any(|datacenter| datacenter.spec.naming() == Naming::Namespaced);
         let decide = |(kind, pod): &(String, Pod)| {
             let namespace = pod.namespace().unwrap_or_default();
             let undeclared = CachedNamespace { name: namespace.clone(), ..CachedNamespace::default() };
@@ -213,7 +213,7 @@ impl Input {
                 Verdict::Refuse(why) => ("refused", why.clone()),
                 Verdict::Inject { services, is_transparent } => {
                     let mode = if *is_transparent { "transparent mode" } else { "explicit upstreams" };
-                    let names = services.iter().map(|it| if is_namespaced { dotted(it) } else { it.clone() });
+                    let names = services.iter().map(|name| if is_namespaced { dotted(name) } else { name.clone() });
                     ("injected", format!("joins the mesh as {}, with {mode}", Vec::from_iter(names).join(", ")))
                 }
             };

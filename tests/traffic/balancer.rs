@@ -57,7 +57,9 @@ impl Server {
     async fn workers(&self) -> Vec<Pid> {
         eventually("both workers respond", START_LIMIT, async || {
             let responses = join_all((0..4).map(|_| get(self.address, 0))).await;
-            let ids = BTreeSet::from_iter(responses.iter().map(|it| it.body.parse::<i32>().expect("a process ID")));
+            let ids = BTreeSet::from_iter(
+                responses.iter().map(|response| response.body.parse::<i32>().expect("a process ID")),
+            );
 
             if ids.len() == 2 { Ok(ids.into_iter().filter_map(Pid::from_raw).collect()) } else { Err("one worker") }
         })

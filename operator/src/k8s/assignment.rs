@@ -38,7 +38,9 @@ pub fn holder_of<'a>(namespace: &CachedNamespace, all: &'a [Arc<ConsulDatacenter
     let chosen = namespace.annotations.get(ANNOTATION).map(|name| name.trim());
     let is_chosen = |names: Names| chosen.is_none_or(|name| name == names.name || name == names.full_name());
     let live = all.iter().map(AsRef::as_ref).filter(|it| it.metadata.deletion_timestamp.is_none());
-    let members = live.filter(|it| is_chosen(Names::new(it)) && it.spec.is_member(&namespace.name, &namespace.labels));
+    let members = live.filter(|datacenter| {
+        is_chosen(Names::new(datacenter)) && datacenter.spec.is_member(&namespace.name, &namespace.labels)
+    });
     members.min_by(|one, other| oldest_first(one, other))
 }
 

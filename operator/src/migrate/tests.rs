@@ -356,7 +356,7 @@ fn example_shop_works_in_two_namespaces() {
     let messages: Vec<_> = report(&all).findings.into_iter().flat_map(|finding| finding.messages).collect();
     let joins = |namespace| {
         ["db", "payments", "orders", "frontend", "shopper"]
-            .map(|it| format!("joins the mesh as {it}.{namespace}, with transparent mode"))
+            .map(|service| format!("joins the mesh as {service}.{namespace}, with transparent mode"))
     };
     assert_eq!(messages, ["shop", "staging"].map(joins).concat());
 }

@@ -88,7 +88,7 @@ pub(super) fn review<'a>(input: &'a Input, meshes: &[Mesh<'_>], findings: &mut [
             Verdict::Refuse(error) => finding.note(Outcome::Refused, error),
             Verdict::Inject { services, is_transparent } => {
                 let mode = if is_transparent { "transparent mode" } else { "explicit upstreams" };
-                let shown = |service: &String| mesh.map_or_else(|| service.clone(), |it| meshes[it].shown(service));
+                let shown = |service: &String| mesh.map_or_else(|| service.clone(), |mesh| meshes[mesh].shown(service));
                 let names = Vec::from_iter(services.iter().map(shown)).join(", ");
                 finding.note(Outcome::Works, format!("joins the mesh as {names}, with {mode}"));
                 members.extend(mesh.map(|mesh| Member { workload, mesh, services, upstreams, is_transparent }));
@@ -274,7 +274,7 @@ fn missing_sidecar(
         let mesh = mesh?;
         let is_used = |it: &&String| called.contains(&(mesh, it.as_str())) || meshes[mesh].mentions(it);
         let is_provided = |it: &&String| meshes[mesh].observed.claims.contains_key(*it);
-        let missing = services.iter().find(|it| is_used(it) && !is_provided(it))?;
+        let missing = services.iter().find(|service| is_used(service) && !is_provided(service))?;
         format!("an upstream or a resource names {:?}", meshes[mesh].shown(missing))
     };
     Some(format!(

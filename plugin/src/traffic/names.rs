@@ -48,8 +48,9 @@ pub(super) async fn name_addresses(cluster: &Cluster, table: &mut Table) {
         if lookups > LOOKUPS_MAX {
             return;
         }
-        let named =
-            addresses.iter().map(async |it| pod_at(cluster, it).await.map_or_else(|| it.clone(), |pod| describe(&pod)));
+        let named = addresses
+            .iter()
+            .map(async |address| pod_at(cluster, address).await.map_or_else(|| address.clone(), |pod| describe(&pod)));
         *addresses = join_all(named).await.into_iter().collect();
     }
 }

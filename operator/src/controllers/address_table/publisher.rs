@@ -109,7 +109,10 @@ impl Publisher<'_> {
 
     fn apply(&self, sources: &Sources, index: &mut Index) {
         for ((_, name), update) in sources.namespaces.take() {
-            index.set_member(&name, update.new.is_none_or(|it| self.datacenter.spec.is_member(&name, &it.labels)));
+            index.set_member(
+                &name,
+                update.new.is_none_or(|namespace| self.datacenter.spec.is_member(&name, &namespace.labels)),
+            );
         }
         let key = Some((self.datacenter.namespace().unwrap_or_default(), self.datacenter.name_any()));
         let is_ours = |pod: &Arc<CachedPod>| pod.is_injected && pod.datacenter == key;

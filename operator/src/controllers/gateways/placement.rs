@@ -225,7 +225,7 @@ impl State {
         if name == "default" {
             return Err(Problem::new("Invalid", format!("the ServiceAccount \"default\" gets no identity: {RENAME}")));
         }
-        if !facts.is_some_and(|it| spec.selects(namespace, &it.labels)) && !account.is_bound(&mesh_name) {
+        if !facts.is_some_and(|facts| spec.selects(namespace, &facts.labels)) && !account.is_bound(&mesh_name) {
             let binding = account.binding(&[&mesh_name]);
             let fix = format!("add {binding} to spec.inject.bindings of ConsulDatacenter {id}");
             return Err(Problem::new("Invalid", format!("namespace {namespace} may use only bound names: {fix}")));
