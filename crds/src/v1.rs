@@ -11,7 +11,8 @@ use serde_json::Value;
 pub const API_VERSION: &str = "lictor.dev/v1";
 
 /// The fields of the spec whose default differs, each with that of `v1`.
-pub const DEFAULTS: [(&str, &str); 2] = [("profile", "Kubernetes"), ("membership", "Label")];
+pub const DEFAULTS: [(&str, &str); 3] =
+    [("profile", "Kubernetes"), ("membership", "Label"), ("sourceAddress", "Caller")];
 
 /// Fills in the [`DEFAULTS`] of a `ConsulDatacenter` manifest, if it has this version, as the API server would.
 pub fn apply_defaults(manifest: &mut Value) {
@@ -55,7 +56,9 @@ mod tests {
         assert_eq!((&stored["name"], &stored["storage"]), (&json!("v1alpha1"), &json!(true)));
         assert_eq!((served["name"].take(), served["storage"].take()), (json!("v1"), json!(false)));
 
-        for (field, released, new) in [("profile", "Lictor", "Kubernetes"), ("membership", "Listed", "Label")] {
+        for (field, released, new) in
+            [("profile", "Lictor", "Kubernetes"), ("membership", "Listed", "Label"), ("sourceAddress", "Pod", "Caller")]
+        {
             let pointer = format!("/schema/openAPIV3Schema/properties/spec/properties/{field}/default");
             let default = served.pointer_mut(&pointer).unwrap();
             assert_eq!(std::mem::replace(default, released.into()), new);
@@ -63,7 +66,7 @@ mod tests {
 
         served["name"] = stored["name"].clone();
         served["storage"] = true.into();
-        assert!(served == *stored, "the versions differ in more than two defaults");
+        assert!(served == *stored, "the versions differ in more than those defaults");
     }
 
     #[test]
@@ -77,7 +80,7 @@ mod tests {
         assert_eq!(defaulted("lictor.dev/v1alpha1", json!({})), json!({}));
         assert_eq!(
             defaulted(API_VERSION, json!({ "profile": "ConsulK8s", "membership": null })),
-            json!({ "profile": "ConsulK8s", "membership": "Label" })
+            json!({ "profile": "ConsulK8s", "membership": "Label", "sourceAddress": "Caller" })
         );
     }
 }

@@ -14,6 +14,7 @@ mod node_agents;
 mod recovery;
 mod rotation;
 mod servers;
+mod source_address;
 mod spec;
 mod state;
 mod status;
@@ -34,6 +35,8 @@ pub use node_agents::NodeAgents;
 pub use recovery::{Recovery, RecoveryPhase, RecoveryStatus};
 pub use rotation::{Gossip, GossipPhase, GossipStatus, IssuerRef, Tls, TlsPhase, TlsStatus};
 pub use servers::{DEFAULT_REPLICAS, DEFAULT_STORAGE_SIZE, Servers, Storage};
+#[doc(hidden)]
+pub use source_address::SourceAddress;
 pub use spec::{
     ConsulDatacenter, ConsulDatacenterSpec, DEFAULT_DATACENTER, DeletionPolicy, ImagePullPolicy, Profile, Resources,
     UpdatePolicy,

@@ -68,7 +68,7 @@ pub(crate) async fn serve(host: GatewayHost, key: Option<SealKey>, address: Opti
     let (sender, mut denials) = watch::channel(None);
     let observe = |read: Read| {
         if let Answer::Completed(merged) = read.answer {
-            context.select_balancer(&merged);
+            context.apply_defaults(&merged);
             sender.send_replace(Guards::of(&merged).denial(Traffic::Gateway).map(str::to_owned));
         }
     };

@@ -9,7 +9,7 @@ pub(crate) mod gateways;
 mod kv;
 pub(crate) mod lookup;
 mod node_gc;
-mod pod_events;
+pub(crate) mod pod_events;
 pub(crate) mod policy;
 mod readiness;
 mod restore_watch;

@@ -71,6 +71,8 @@ pub mod shared {
     #[doc(hidden)]
     pub use crate::controllers::datacenter::{Agents, check_config};
     #[doc(hidden)]
+    pub use crate::controllers::pod_events::denied_members_note;
+    #[doc(hidden)]
     pub use crate::k8s::advice::{CREATE_DATACENTER, how_to_join};
     #[doc(hidden)]
     pub use crate::k8s::api_callers::ApiTarget;
@@ -81,6 +83,10 @@ pub mod shared {
     #[doc(hidden)]
     pub use crate::k8s::cache::sync_fields::{MIRROR_NAME, MIRROR_OWNER};
     pub use crate::k8s::cluster::assume_domain;
+    #[doc(hidden)]
+    pub use crate::k8s::exposure::is_metrics_name;
+    #[doc(hidden)]
+    pub use crate::k8s::ingresses::IngressTarget;
     pub use crate::k8s::json::typed;
     #[doc(hidden)]
     pub use crate::k8s::labels::ACME_SOLVER_LABEL;
@@ -88,6 +94,15 @@ pub mod shared {
     pub use crate::k8s::labels::MARKER as SYNC_MARKER;
     pub use crate::k8s::labels::{HEALTH_PORT, SIDECAR, parse_bool};
     pub use crate::k8s::names::{DNS_DOMAIN, HTTP_PORT, INJECTED_LABEL, Names};
+    #[doc(hidden)]
+    pub use crate::k8s::shared_identity::shared_identities;
+
+    #[doc(hidden)]
+    pub mod network_policy {
+        pub use crate::k8s::network_policy::{
+            Direction, Endpoint, Isolation, MissingRule, bypassed_policies, missing_rules,
+        };
+    }
 }
 
 /// Why the operator exited.

@@ -10,8 +10,10 @@ mod cpu;
 mod exposure;
 mod gateways;
 mod installation;
+mod members;
 mod membership;
 mod namespace;
+mod network_policies;
 mod permissive;
 mod pods;
 mod policies;
@@ -28,6 +30,7 @@ use crate::cluster::{Cluster, list};
 use crate::datacenter::Datacenter;
 use crate::dns::{COREDNS, CoreDns};
 use crate::output::OutputFlags;
+use crate::sidecar::Sidecar;
 use crate::{Error, Report, Result, status};
 
 #[derive(Args)]
@@ -88,6 +91,8 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
         add("settings", settings::check(cluster, datacenter).await);
         add("catalog", pods::catalog(cluster, datacenter).await);
         add("exposure", exposure::check(cluster, datacenter).await);
+        add("network", network_policies::check(cluster, datacenter).await);
+        add(members::NAME, members::check(cluster, datacenter, Sidecar::all(cluster, datacenter).await).await);
         add("auth-methods", auth_methods::check(cluster, datacenter).await);
         add("policies", Ok(policies::of_peers(datacenter)));
         add("cilium", cilium::check(cluster, datacenter).await);

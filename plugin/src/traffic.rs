@@ -19,7 +19,7 @@ use crate::output::OutputFlags;
 use crate::{Error, Note, Report, Result, servers, viewer};
 pub(crate) use format::{age, avoidance, name};
 
-const PATH: &str = "/v1/internal/traffic";
+pub(crate) const PATH: &str = "/v1/internal/traffic";
 /// The interval of `--watch`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Moves the cursor home and clears the screen.

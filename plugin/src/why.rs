@@ -1,7 +1,7 @@
 //! `why POD TARGET`: follows one call as the sidecars would, from what they read.
 //!
 //! ```text
-//! pod ─> name ─┬─> endpoints ─> health ─> certificate ─> intention ─> guards ─> port ─> failures
+//! pod ─> name ─┬─> endpoints ─> health ─> network ─> certificate ─> intention ─> guards ─> port ─> failures
 //!              │   └ once for each target of the discovery chain
 //!              └─> mtls ─> port, for a call in plain text
 //!
@@ -26,6 +26,7 @@ mod jwt;
 mod lookup;
 mod manifest;
 mod name;
+mod network;
 mod observed;
 mod peer;
 mod plain;
@@ -183,6 +184,7 @@ impl Trace<'_> {
                 self.check_health(&call, &backend)?;
                 self.check_balancer(&call, &backend).await?;
                 let receivers = self.receivers(&call, &backend).await?;
+                self.check_network(&backend, &receivers).await?;
                 self.check_certificates(&backend, &receivers).await?;
                 self.check_intention(&call, &backend).await?;
                 self.check_guards(&call, &backend, &receivers).await?;

@@ -5,7 +5,8 @@
 //!                                                               ├─> the routes on a Service ─> their backends
 //!                                                               ├─> catalog: no pod there ─> as dialled
 //!                                                               └─> unknown ClusterIP: wait, then reset
-//! plain caller ─> 15006 ─ permissive? ─> the address that was dialled
+//! caller ─> 15006 ─ first bytes ─┬─> the mesh's ClientHello ─> the service's inbound proxy
+//!                                └─> permissive? ─> the address that was dialled
 //! resolver ─> 8600 ─ `.consul`? ─> the agent, else the pod's name servers
 //! ```
 //!
@@ -15,6 +16,7 @@
 
 mod destinations;
 mod dns;
+mod inbound;
 mod on_demand;
 mod outbound;
 mod plain;
@@ -26,8 +28,10 @@ mod sessions;
 mod table;
 #[cfg(test)]
 mod tests;
+mod unready;
 mod usage;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -35,20 +39,23 @@ use std::sync::Arc;
 use lictor_agent_core::Agent;
 use lictor_identity::SpiffeId;
 use lictor_proxy::Workers;
-use lictor_proxy::inbound::{Inbound, PublishedPorts};
+use lictor_proxy::inbound::{ApplicationAddresses, Entrance, Inbound, PublishedPorts};
 use lictor_proxy::io::socket::{BindError, BoundPort, LOOPBACK, bind_each_family};
 use lictor_proxy::outbound::Dialer;
 use lictor_proxy::telemetry::{Counters, DirectionMetrics};
-use lictor_redirect::RedirectConfig;
+use lictor_redirect::{Mark, Marker, RedirectConfig};
 use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_rpc::forward::Forwarder;
 use lictor_runtime::Tasks;
 use lictor_types::ServiceName;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::saved_state::SavedState;
 use crate::settings::SidecarSettings;
 use destinations::Destinations;
-use dns::DnsSockets;
+use dns::{DnsSockets, RelayInputs};
+use inbound::RedirectedInbound;
 use on_demand::Follower;
 use outbound::Origin;
 pub(crate) use outbound::Redirected;
@@ -56,6 +63,7 @@ use plain::PlainInbound;
 use policy::Policy;
 use ports::TablePorts;
 use table::Table;
+use unready::UnreadyServices;
 pub(crate) use usage::IDLE_LIMIT;
 use usage::Usage;
 
@@ -68,6 +76,8 @@ pub(crate) struct Transparent {
     outbound: Vec<BoundPort>,
     plain: Vec<BoundPort>,
     dns: Vec<DnsSockets>,
+    /// `None` if the pod's rules have no sets.
+    marker: Option<Marker>,
     table: watch::Sender<Table>,
     usage: Arc<Usage>,
     policy: watch::Sender<Policy>,
@@ -94,8 +104,14 @@ impl Transparent {
                 redirect.outbound_port,
                 BoundPort::bind_one_family,
             )?,
-            plain: bind_each_family("plain inbound connections", WILDCARD, plain_port, BoundPort::bind_one_family)?,
+            plain: bind_each_family(
+                "redirected inbound connections",
+                WILDCARD,
+                plain_port,
+                BoundPort::bind_one_family,
+            )?,
             dns: dns.transpose()?.unwrap_or_default(),
+            marker: detect_marker(),
             ..Self::without_ports(redirect, settings)
         })
     }
@@ -106,6 +122,7 @@ impl Transparent {
             outbound: Vec::new(),
             plain: Vec::new(),
             dns: Vec::new(),
+            marker: None,
             table: watch::Sender::default(),
             usage: Arc::default(),
             policy: watch::Sender::default(),
@@ -165,7 +182,7 @@ impl Transparent {
     /// Opens the listeners for the application's connections and DNS queries. `own` is the application's identity.
     pub(crate) fn open_outbound(
         &mut self,
-        agent: &Arc<Agent>,
+        (agent, forwarder): (&Arc<Agent>, &Arc<Forwarder>),
         watcher: &QueryWatcher,
         dialer: &Dialer,
         own: SpiffeId,
@@ -179,23 +196,78 @@ impl Transparent {
         for port in self.outbound.drain(..) {
             port.serve_on(workers, &dialer.tasks, |listener| Arc::clone(&redirected).serve(listener))?;
         }
-        dns::serve(std::mem::take(&mut self.dns), agent, table, Arc::clone(&self.destinations), &dialer.tasks)?;
+
+        let unready = self.marker.map(|marker| self.unready_services(marker, forwarder, &redirected, dialer));
+        if let Some(unready) = &unready {
+            dialer.tasks.spawn(Arc::clone(unready).run());
+        }
+
+        let (table, usage) = table;
+        let inputs =
+            RelayInputs { table, usage, destinations: Arc::clone(&self.destinations), unready, marker: self.marker };
+        dns::serve(std::mem::take(&mut self.dns), agent, inputs, dialer)?;
         Ok(redirected)
     }
 
-    /// Opens the listener for connections without mTLS. Call it after the registration: callers remember an address
-    /// that has accepted a connection, and that the catalog did not list, as outside the mesh.
-    pub(crate) fn open_plain(self, metrics: &DirectionMetrics, tasks: &Tasks, workers: &Workers) -> io::Result<()> {
-        let inbound = Arc::new(PlainInbound {
+    fn unready_services(
+        &self,
+        marker: Marker,
+        forwarder: &Arc<Forwarder>,
+        redirected: &Redirected,
+        dialer: &Dialer,
+    ) -> Arc<UnreadyServices> {
+        let forwarder = Arc::clone(forwarder);
+
+        Arc::new(UnreadyServices {
+            mark: Box::new(move |address, is_set| marker.update(Mark::Unready, address, is_set)),
+            has_servers: Box::new(move || forwarder.may_be_reachable()),
+            table: self.table.subscribe(),
+            usage: Arc::clone(&self.usage),
+            policy: self.policy.subscribe(),
+            origin: self.origin.clone(),
+            on_demand: Arc::clone(&redirected.on_demand),
+            counters: Arc::clone(&dialer.counters),
+            states: Mutex::default(),
+        })
+    }
+
+    /// Opens the listener for connections to the application's ports. `entrances` has the services by their inbound ports.
+    ///
+    /// Call it after the registration: callers remember an address that has accepted a connection, and that the catalog
+    /// did not list, as outside the mesh.
+    pub(crate) fn open_inbound(
+        self,
+        entrances: BTreeMap<u16, Entrance>,
+        application: ApplicationAddresses,
+        metrics: &DirectionMetrics,
+        tasks: &Tasks,
+        workers: &Workers,
+    ) -> io::Result<()> {
+        let plain = Arc::new(PlainInbound {
             services: self.services,
             policy: self.policy.subscribe(),
             connections: metrics.connections.clone(),
             counters: Arc::clone(&metrics.counters),
             tasks: tasks.clone(),
+            application,
+            logged: Mutex::default(),
         });
+
+        let inbound = RedirectedInbound::new(entrances, plain);
         for port in self.plain {
             port.serve_on(workers, tasks, |listener| Arc::clone(&inbound).serve(listener))?;
         }
         Ok(())
     }
+}
+
+fn detect_marker() -> Option<Marker> {
+    let marker = Marker::detect();
+    if marker.is_none() {
+        tracing::info!(
+            "a connection to a Service without ready endpoints is accepted and then reset: refusing it needs nftables on \
+             Linux 5.4 or newer, and a pod whose rules are of this release"
+        );
+    }
+    marker
 }

@@ -1402,6 +1402,15 @@ spec:
                   rule: >-
                     self.replicas != 1 || oldSelf.replicas == 1 || (has(self.allowSingle) &&
                     self.allowSingle)
+              sourceAddress:
+                default: Pod
+                description: |-
+                  The address from which the application of a new transparent pod sees its callers. With `Caller`, the default of
+                  `lictor.dev/v1`, it is the calling pod's. With `Pod`, the default of `v1alpha1`, it is its own pod's.
+                enum:
+                - Pod
+                - Caller
+                type: string
               sync:
                 description: "Catalog sync: Kubernetes Services in the catalog without a sidecar, and catalog services in Kubernetes."
                 nullable: true
@@ -3417,6 +3426,15 @@ spec:
                   rule: >-
                     self.replicas != 1 || oldSelf.replicas == 1 || (has(self.allowSingle) &&
                     self.allowSingle)
+              sourceAddress:
+                default: Caller
+                description: |-
+                  The address from which the application of a new transparent pod sees its callers. With `Caller`, the default of
+                  `lictor.dev/v1`, it is the calling pod's. With `Pod`, the default of `v1alpha1`, it is its own pod's.
+                enum:
+                - Pod
+                - Caller
+                type: string
               sync:
                 description: "Catalog sync: Kubernetes Services in the catalog without a sidecar, and catalog services in Kubernetes."
                 nullable: true

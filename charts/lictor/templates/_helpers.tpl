@@ -68,6 +68,11 @@ admissions.enforcer/disabled: "true"
 {{- $spec := deepCopy (default (dict) $datacenter.spec) }}
 {{- if $datacenter.create }}
 {{- $_ := set $spec "profile" (default "Kubernetes" $spec.profile) }}
+{{- /* Helm never upgrades a CRD, and one without the version v1 lacks this field. */}}
+{{- $served := .Capabilities.APIVersions }}
+{{- if or ($served.Has "lictor.dev/v1/ConsulDatacenter") (not ($served.Has "lictor.dev/v1alpha1/ConsulDatacenter")) }}
+{{- $_ := set $spec "sourceAddress" (default "Caller" $spec.sourceAddress) }}
+{{- end }}
 {{- $inject := default (dict) $spec.inject }}
 {{- if and (not $spec.membership) (not (kindIs "map" $inject.namespaceSelector)) }}
 {{- $_ := set $inject "namespaceSelector" (dict "matchLabels" (dict "lictor.dev/inject" "enabled")) }}

@@ -44,6 +44,10 @@ rules:
   - apiGroups: [apiregistration.k8s.io]
     resources: [apiservices]
     verbs: [list, watch]
+  # To warn of meshed pods that an ingress controller calls, and of NetworkPolicies that block what a sidecar needs.
+  - apiGroups: [networking.k8s.io]
+    resources: [ingresses, networkpolicies]
+    verbs: [list, watch]
   {{- if (.Values.cni).enabled }}
   # A pod that started before the CNI plugin is replaced. An eviction would not do: such a pod uses up its budget.
   - apiGroups: [""]

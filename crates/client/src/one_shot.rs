@@ -157,6 +157,15 @@ where
 }
 
 impl<B: Body<Data: Send, Error: Into<BoxError>> + 'static> Connection<B> {
+    /// Drives the connection until it closes, for an exchange in another task.
+    ///
+    /// # Errors
+    /// The connection failed. The exchange gets that error too.
+    #[doc(hidden)]
+    pub async fn run(self) -> hyper::Result<()> {
+        self.0.await
+    }
+
     /// Runs `exchange`, which sends the request and reads the response, while driving the connection. The connection
     /// closes when `exchange` completes.
     ///

@@ -101,6 +101,14 @@ pub struct PodConfig {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "is_default")]
     pub port_names: Vec<(String, u16)>,
+    /// Whether the metrics listener replaces a scrape of the application, and so fails when that would.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "is_default")]
+    pub replaces_scrape: bool,
+    /// The longest wait of the [`HOLD_PATH`] hook, which the injector has added to the pod's grace period.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "is_default")]
+    pub hold_seconds: Option<u32>,
 }
 
 /// The inputs of a pod's readiness.

@@ -40,6 +40,11 @@ pub struct GuardedPlan {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[doc(hidden)]
     pub has_short_client_cert: bool,
+    /// Whether a path that no rule examines reaches the application as it was sent. It does unless the `mesh` entry has
+    /// `RequestNormalization`. An older agent does not report that, and so leaves this off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[doc(hidden)]
+    pub retains_unchecked_paths: bool,
 }
 
 /// Whether `x-forwarded-client-cert` omits `Cert` and `Chain` at this proxy, a merged registration.
@@ -51,7 +56,7 @@ pub fn has_short_client_cert(proxy: &NodeService) -> bool {
 impl GuardedPlan {
     /// Joins the two.
     pub fn new(plan: InboundPlan, guards: Guards) -> Self {
-        Self { plan, guards, has_short_client_cert: false }
+        Self { plan, guards, has_short_client_cert: false, retains_unchecked_paths: false }
     }
 }
 

@@ -86,7 +86,7 @@ impl InboundSettings {
     fn read(config: &Settings<'_>, mesh: &Settings<'_>) -> Self {
         let protocol = Protocol::named(&config.text("protocol").to_ascii_lowercase());
         let timeout = |name| config.number(name).map(|it| Duration::from_millis(it.into()));
-        let requests = mesh.within("Incoming").and_then(|it| it.within("RequestNormalization")).unwrap_or_default();
+        let requests = Normalization::section(mesh).unwrap_or_default();
         Self {
             protocol,
             connect_timeout: config.milliseconds("local_connect_timeout_ms").unwrap_or(LOCAL_CONNECT_TIMEOUT),
@@ -138,6 +138,16 @@ pub enum Underscores {
 }
 
 impl Normalization {
+    /// Whether `mesh_http`, the `HTTP` section of the `mesh` config entry, has a `RequestNormalization`, even an empty one.
+    #[doc(hidden)]
+    pub fn is_set(mesh_http: &Opaque) -> bool {
+        Self::section(&Settings::of(mesh_http)).is_some()
+    }
+
+    fn section<'a>(mesh_http: &Settings<'a>) -> Option<Settings<'a>> {
+        mesh_http.within("Incoming")?.within("RequestNormalization")
+    }
+
     fn read(settings: &Settings<'_>) -> Self {
         Self {
             keeps_path: settings.truth("InsecureDisablePathNormalization"),

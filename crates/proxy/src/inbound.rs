@@ -9,6 +9,7 @@ mod addresses;
 mod application;
 pub(crate) mod client_cert;
 mod connection;
+mod direct;
 mod drain;
 pub mod dry_run;
 mod exposed;
@@ -27,6 +28,8 @@ mod tap;
 mod terminating;
 
 pub use addresses::{ApplicationAddresses, MESH_SOURCE, Reach, SourceError};
+#[doc(hidden)]
+pub use direct::{Entrance, FirstBytes, Unauthenticated, first_bytes};
 pub use drain::{Drain, Phase};
 pub(crate) use handshake::{HANDSHAKE_LIMIT, http_protocol};
 pub use intention::Intentions;

@@ -2,6 +2,7 @@
 
 pub(crate) mod alpn;
 pub(crate) mod buffer;
+pub(crate) mod client_hello;
 pub(crate) mod connections;
 pub mod copy;
 pub(crate) mod frames;

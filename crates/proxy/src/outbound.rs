@@ -20,6 +20,7 @@ mod dials;
 mod fallback_log;
 pub(crate) mod filter;
 mod forward;
+mod handshake;
 mod hash;
 mod hedge;
 mod http;
@@ -27,6 +28,7 @@ mod index;
 mod limits;
 mod listener;
 mod on_demand;
+mod port_choice;
 mod probe;
 mod provisional;
 mod recent;
@@ -44,6 +46,8 @@ pub use affinity::Affinity;
 pub use balance::Endpoint;
 pub use catalog::{Catalog, Evidence, Registered};
 pub(crate) use connection::{Caller, OutboundConnection, Transit};
+#[doc(hidden)]
+pub use dialer::Callee;
 pub use dialer::{ConnectError, Dialer, MAX_CONNECTIONS, Remote};
 #[doc(hidden)]
 pub use fallback_log::FallbackLog;

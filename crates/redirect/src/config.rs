@@ -55,6 +55,10 @@ pub struct RedirectConfig {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub held_ports: Vec<u16>,
+    /// Whether the application sees its callers' addresses in place of the pod's own.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restores_callers: bool,
 }
 
 impl RedirectConfig {
@@ -93,6 +97,7 @@ impl Default for RedirectConfig {
             exclude_uids: Vec::new(),
             virtual_interfaces: Vec::new(),
             held_ports: Vec::new(),
+            restores_callers: false,
         }
     }
 }

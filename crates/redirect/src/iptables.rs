@@ -2,7 +2,7 @@
 //! kernels without nf_tables.
 
 use std::io::{self, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -65,6 +65,26 @@ pub(crate) fn hold(holds: &Holds) -> Result<(), Error> {
         update(Family::Ipv6)?;
     }
     Ok(())
+}
+
+/// Adds the rules of [`crate::callers`] for each address of the pod.
+pub(crate) fn restore_callers(proxy_uid: u32, addresses: &[Ipv4Addr]) -> Result<(), Error> {
+    const CHAIN: &str = "LICTOR_CALLERS";
+
+    update_nat(Family::Ipv4, &|current| {
+        let mut lines = vec!["*nat".to_owned(), format!(":{CHAIN} - [0:0]")];
+        let jump = format!("-A POSTROUTING -o lo -j {CHAIN}");
+        if !current.lines().any(|line| line == jump) {
+            lines.push(jump);
+        }
+
+        lines.push(format!("-A {CHAIN} -s 127.0.0.1 -j RETURN"));
+        for pod in addresses {
+            let conditions = format!("-s 127.0.0.0/8 -d {pod} -m owner --uid-owner {proxy_uid}");
+            lines.push(format!("-A {CHAIN} {conditions} -j NETMAP --to {}.0.0.0/8", pod.octets()[0]));
+        }
+        format!("{}\nCOMMIT\n", lines.join("\n"))
+    })
 }
 
 fn hold_changes(holds: &Holds, family: Family, current: &str) -> String {

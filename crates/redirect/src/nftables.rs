@@ -2,6 +2,9 @@
 //!
 //! Constants are those of `linux/netfilter/nf_tables.h`. Every expression uses register 1, which holds 16 bytes.
 
+pub(crate) mod marks;
+
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
@@ -13,6 +16,7 @@ use crate::netlink::{self, Attributes, Message, NLM_F_APPEND, NLM_F_CREATE};
 use crate::rules::{Action, Condition, Protocol, Rule, Rules};
 
 const TABLE: &str = "lictor";
+const CHAIN_OUTPUT: &str = "output";
 /// The loopback interface has this index in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
@@ -22,7 +26,9 @@ const NFT_MSG_NEWCHAIN: u16 = 3;
 const NFT_MSG_NEWRULE: u16 = 6;
 const NF_INET_PRE_ROUTING: u32 = 0;
 const NF_INET_LOCAL_OUT: u32 = 3;
+const NF_INET_POST_ROUTING: u32 = 4;
 const NF_IP_PRI_NAT_DST: i32 = -100;
+const NF_IP_PRI_NAT_SRC: i32 = 100;
 /// Before connection tracking, which would end the tracked attempt and undo the redirection of the port.
 const NF_IP_PRI_RAW: i32 = -300;
 const NF_DROP: u32 = 0;
@@ -45,7 +51,10 @@ const NFT_CMP_GTE: u32 = 5;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const RTN_LOCAL: u32 = 2;
+const NFT_NAT_SNAT: u32 = 0;
 
+/// The offset of the source address in an IPv4 header.
+const IPV4_SOURCE: u32 = 12;
 /// Offsets in a TCP or UDP header.
 const SOURCE_PORT: u32 = 0;
 const DESTINATION_PORT: u32 = 2;
@@ -89,6 +98,27 @@ pub(crate) fn hold(holds: &Holds) -> Result<(), Error> {
     commit(&messages)
 }
 
+/// Adds the chain `callers`, with the rule of [`crate::callers`] for each address of the pod.
+pub(crate) fn restore_callers(proxy_uid: u32, addresses: &[Ipv4Addr]) -> Result<(), Error> {
+    const CHAIN: &str = "callers";
+    let mut messages = vec![chain(CHAIN, "nat", NF_INET_POST_ROUTING, NF_IP_PRI_NAT_SRC)];
+    let source = |length| payload(NFT_PAYLOAD_NETWORK_HEADER, IPV4_SOURCE, length);
+
+    for pod in addresses {
+        let conditions =
+            [Condition::Local, Condition::User(proxy_uid), Condition::Destination(IpAddr::V4(*pod).into())];
+        let mut restore = Vec::from_iter(conditions.iter().flat_map(condition));
+        restore.extend([source(1), compare(NFT_CMP_EQ, &[127])]);
+        restore.extend([source(4), compare(NFT_CMP_NEQ, &Ipv4Addr::LOCALHOST.octets())]);
+
+        // The register still holds the source.
+        restore.extend([bitwise(&[0, 255, 255, 255], &[pod.octets()[0], 0, 0, 0]), translate_source()]);
+        messages.push(rule(CHAIN, restore));
+    }
+
+    commit(&messages)
+}
+
 fn commit(messages: &[Message]) -> Result<(), Error> {
     netlink::commit(messages).map_err(|error| match Errno::from_io_error(&error) {
         Some(Errno::PERM) => Error::NotPermitted,
@@ -103,7 +133,7 @@ fn commit(messages: &[Message]) -> Result<(), Error> {
 fn messages(rules: &Rules) -> Vec<Message> {
     // Deleting a missing table is an error, so the batch adds it first.
     let mut messages = vec![table(NFT_MSG_NEWTABLE), table(NFT_MSG_DELTABLE), table(NFT_MSG_NEWTABLE)];
-    let chains = [("output", NF_INET_LOCAL_OUT, &rules.output), ("inbound", NF_INET_PRE_ROUTING, &rules.inbound)];
+    let chains = [(CHAIN_OUTPUT, NF_INET_LOCAL_OUT, &rules.output), ("inbound", NF_INET_PRE_ROUTING, &rules.inbound)];
     for (name, hook, rules) in chains {
         messages.push(chain(name, "nat", hook, NF_IP_PRI_NAT_DST));
         for Rule { conditions, action: decision } in rules {
@@ -226,10 +256,19 @@ fn compare(operator: u32, bytes: &[u8]) -> Expression {
     ("cmp", Attributes::default().number(1, NFT_REG_1).number(2, operator).nested(3, value(bytes)))
 }
 
-/// `NFTA_BITWISE_{SREG, DREG, LEN, MASK, XOR}`.
 fn and(mask: &[u8]) -> Expression {
+    bitwise(mask, &vec![0; mask.len()])
+}
+
+/// `NFTA_BITWISE_{SREG, DREG, LEN, MASK, XOR}`.
+fn bitwise(mask: &[u8], xor: &[u8]) -> Expression {
     let registers = Attributes::default().number(1, NFT_REG_1).number(2, NFT_REG_1).number(3, mask.len() as u32);
-    ("bitwise", registers.nested(4, value(mask)).nested(5, value(&vec![0; mask.len()])))
+    ("bitwise", registers.nested(4, value(mask)).nested(5, value(xor)))
+}
+
+/// `NFTA_NAT_{TYPE, FAMILY, REG_ADDR_MIN}`.
+fn translate_source() -> Expression {
+    ("nat", Attributes::default().number(1, NFT_NAT_SNAT).number(2, NFPROTO_IPV4.into()).number(3, NFT_REG_1))
 }
 
 /// `NFTA_IMMEDIATE_{DREG, DATA}`.

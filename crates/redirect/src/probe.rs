@@ -14,7 +14,7 @@ pub const RULES_MISSING_EXIT_CODE: u8 = 78;
 /// A loopback address, because an IPv6-only pod has no route to any other IPv4 address.
 pub(crate) const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 133, 70, 1);
 /// The kernel accepts or refuses a loopback connection at once, unless a firewall drops it.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that the calling thread's network namespace has the rules, and that they exempt the thread's user.
 ///

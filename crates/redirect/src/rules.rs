@@ -12,7 +12,7 @@ use crate::{Error, RedirectConfig};
 /// Keeps the nftables batch within a netlink socket's default send buffer of 208 KiB.
 const MAX_RULES: usize = 500;
 /// The port of DNS.
-const NAMESERVER_PORT: u16 = 53;
+pub(crate) const NAMESERVER_PORT: u16 = 53;
 /// Resolvers and the kubelet use no more.
 const NAME_SERVERS_MAX: usize = 3;
 /// The kernel's limit for the name of an interface.

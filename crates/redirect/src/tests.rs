@@ -336,3 +336,61 @@ fn only_queries_to_the_pods_name_servers_reach_the_moved_dns_port() {
         }
     }
 }
+
+#[test]
+fn only_the_sidecar_marks_an_address_whose_connections_are_then_refused() {
+    let Some((pod, peer)) = network() else { return };
+    assert!(pod.run(PROXY_UID, Marker::detect).is_none(), "there are no rules yet");
+    pod.run(ROOT, || apply(&config())).unwrap();
+    let marker = pod.run(PROXY_UID, Marker::detect).unwrap();
+
+    for [loopback, _, service, _] in ADDRESSES {
+        let dialled = address(service, 80);
+        let mark = |uid, is_set| pod.run(uid, || marker.update(Mark::Unready, dialled.ip(), is_set));
+        let assert_redirected = || assert_tcp((&pod, APPLICATION), (service, 80), &pod, (loopback, OUTBOUND_PORT));
+
+        mark(APPLICATION, true);
+        assert_redirected();
+
+        let listener = pod.run(ROOT, || bind(TcpListener::bind, address(loopback, OUTBOUND_PORT)));
+        mark(PROXY_UID, true);
+        let refused = pod.run(APPLICATION, || TcpStream::connect_timeout(&dialled, TIMEOUT)).unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+        assert_tcp((&pod, PROXY_UID), (service, 80), &peer, (service, 80));
+        drop(listener);
+
+        mark(PROXY_UID, false);
+        assert_redirected();
+    }
+}
+
+#[test]
+fn queries_for_a_marked_name_server_go_there() {
+    let Some((pod, peer)) = network() else { return };
+    pod.run(ROOT, || apply(&config())).unwrap();
+    let marker = pod.run(PROXY_UID, Marker::detect).unwrap();
+
+    for [loopback, _, server, _] in ADDRESSES {
+        let mark = |is_set| pod.run(PROXY_UID, || marker.update(Mark::Bypassed, address(server, 53).ip(), is_set));
+
+        mark(true);
+        assert_udp((&pod, APPLICATION), (server, 53), &peer, (server, 53));
+        mark(false);
+        assert_udp((&pod, APPLICATION), (server, 53), &pod, (loopback, DNS_PORT));
+    }
+}
+
+#[test]
+fn both_backends_restore_a_callers_address_only_for_the_sidecar() {
+    let own = ADDRESSES[0][1].parse().unwrap();
+
+    for restore in [nftables::restore_callers, iptables::restore_callers] {
+        let Some((pod, _peer)) = network() else { return };
+        pod.run(ROOT, || apply(&config())).unwrap();
+        assert!(!pod.run(PROXY_UID, || restores_callers(own)));
+
+        pod.run(ROOT, || restore(PROXY_UID, &[own])).unwrap();
+        assert!(pod.run(PROXY_UID, || restores_callers(own)));
+        assert!(!pod.run(APPLICATION, || restores_callers(own)));
+    }
+}

@@ -102,6 +102,10 @@ pub struct MeshEndpoint {
     pub main_port: u16,
     /// The sidecar's mTLS port.
     pub inbound_port: u16,
+    /// Whether the pod redirects the group's port to the sidecar, so that mTLS may dial that port too.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_redirected: bool,
 }
 
 /// The HTTP version that a backend speaks.

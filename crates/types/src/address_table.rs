@@ -36,6 +36,10 @@ pub const PREFETCH_PREFIX: &str = "lictor/address-table/prefetch/";
 /// The most ClusterIPs under one such key.
 pub const PREFETCH_MAX: usize = 64;
 
+/// The key in the `Config` of `proxy-defaults` that lets `connect` succeed for a Service without ready endpoints.
+#[doc(hidden)]
+pub const ALWAYS_ACCEPT_CONNECTIONS: &str = "always_accept_connections";
+
 /// The key whose value is the encoded list of addresses that the sidecars of `service` prefetch.
 pub fn prefetch_key(service: &str) -> String {
     format!("{PREFETCH_PREFIX}{}", service.to_ascii_lowercase())
@@ -155,6 +159,15 @@ pub struct RowOptions {
     #[n(13)]
     #[cbor(default, skip_if = "Vec::is_empty")]
     pub port_names: Vec<(String, u16)>,
+    /// For a Service, its ports whose endpoints in the mesh all redirect the target port to their sidecars.
+    #[doc(hidden)]
+    #[n(14)]
+    #[cbor(default, skip_if = "Vec::is_empty")]
+    pub redirected_ports: Vec<u16>,
+    /// For a Service that is left to kube-proxy and has no endpoint that serves, one of its TCP ports.
+    #[doc(hidden)]
+    #[n(15)]
+    pub vacant_port: Option<u16>,
 }
 
 /// The variants of [`Row`] without their own fields.
@@ -174,15 +187,17 @@ enum OptionsOnly {
 
 impl Row {
     /// Encodes the row with `options` as a further field of its variant. A Service without endpoints in its row gets
-    /// only [`RowOptions::route_scope`].
+    /// only [`RowOptions::route_scope`] and [`RowOptions::vacant_port`].
     pub fn encode_with(&self, options: &RowOptions) -> Vec<u8> {
-        let routes = || RowOptions { route_scope: options.route_scope.clone(), ..RowOptions::default() };
+        let RowOptions { route_scope, vacant_port, .. } = options;
+        let routes =
+            || RowOptions { route_scope: route_scope.clone(), vacant_port: *vacant_port, ..RowOptions::default() };
         match self {
             _ if *options == RowOptions::default() => encode(self),
             Self::Service(ports) => encode(&(0_u8, (ports, options))),
             Self::Pod(pod) => encode(&(3_u8, (pod, options))),
             Self::PlainPod => encode(&(4_u8, (None::<u8>, options))),
-            Self::NamedService(_) | Self::PlainService if options.route_scope.is_none() => encode(self),
+            Self::NamedService(_) | Self::PlainService if routes() == RowOptions::default() => encode(self),
             Self::NamedService(name) => encode(&(1_u8, (name, routes()))),
             Self::PlainService => encode(&(2_u8, (None::<u8>, routes()))),
         }
@@ -384,6 +399,8 @@ mod tests {
             zone: Some("a".to_owned()),
             http_ports: vec![9000],
             port_names: vec![("grpc".to_owned(), 9000)],
+            redirected_ports: vec![80],
+            vacant_port: None,
         };
         let group = EndpointGroup { target_port: 1, service: None, ready: vec![address], unready: Vec::new() };
         let ports = vec![ServicePort { port: 80, groups: vec![group], ignores_health: false }];

@@ -14,6 +14,8 @@ pub mod command;
 mod compat;
 pub mod config_entry;
 pub mod coordinate;
+#[doc(hidden)]
+pub mod direct_ports;
 pub mod discovery_chain;
 pub mod duration;
 pub mod encoding;

@@ -18,6 +18,7 @@ use super::node_agents::NodeAgents;
 use super::recovery::Recovery;
 use super::rotation::{Gossip, IssuerRef, Tls};
 use super::servers::Servers;
+use super::source_address::SourceAddress;
 use super::status::ConsulDatacenterStatus;
 use super::sync::CatalogSync;
 use crate::backups::RestoreFrom;
@@ -124,6 +125,14 @@ pub struct ConsulDatacenterSpec {
          namespaces, set spec.inject.namespaceSelector to {matchLabels: {lictor.dev/inject: enabled}}"
     ))]
     pub membership: Membership,
+
+    /// The address from which the application of a new transparent pod sees its callers. With `Caller`, the default of
+    /// `lictor.dev/v1`, it is the calling pod's. With `Pod`, the default of `v1alpha1`, it is its own pod's.
+    #[doc(hidden)]
+    // As for `membership`.
+    #[serde(default, skip_serializing_if = "SourceAddress::is_pod")]
+    #[schemars(extend("default" = "Pod"))]
+    pub source_address: SourceAddress,
 
     /// Replicas, storage and resources of the servers.
     #[serde(default)]

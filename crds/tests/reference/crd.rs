@@ -12,7 +12,7 @@ const INTRODUCTION: &str = "\
 API version `lictor.dev/v1`, namespaced, short name `cdc`.
 `spec: {}` is valid and selects every default. `kubectl explain consuldatacenter.spec` shows the same descriptions.
 
-`lictor.dev/v1alpha1` has the same fields, and [other defaults](../consul/profiles.md#api-versions) for `profile` and `membership`.
+`lictor.dev/v1alpha1` has the same fields, and [other defaults](../consul/profiles.md#api-versions) for `profile`, `membership` and `sourceAddress`.
 
 [Install](../manual/install.md) has an example and lists the objects that the operator creates.
 [Conditions](conditions.md) lists their reasons.

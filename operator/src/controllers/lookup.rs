@@ -15,6 +15,7 @@ use kube::Client;
 use lictor_client::encode_path;
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_types::namespace_wildcard::is_foreign;
+use lictor_types::traffic::Table;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
@@ -100,6 +101,24 @@ impl Lookup {
         };
         tracing::warn!(datacenter = names.full_name(), error, "failed to look up a pod's services; skipping the check");
         observed
+    }
+
+    /// Whether intentions have denied a call from the mesh service `service` to itself in the last minute.
+    pub(crate) async fn denies_itself(&self, datacenter: &ConsulDatacenter, service: &str) -> bool {
+        if !is_bootstrapped(datacenter) || !datacenter.has_its_state() {
+            return false;
+        }
+
+        // A connection of its own, because admission waits for the reader's.
+        let mut pool = Pool::new(self.client.clone(), self.connector.clone(), REQUESTS);
+        let reading = async {
+            let servers = pool.servers(datacenter).await.ok()?;
+            servers.get::<Table>("/v1/internal/traffic", &[("from", service), ("to", service)]).await.ok()
+        };
+
+        // The next pass tries again, and servers without recent traffic never know.
+        let table = timeout(LIMIT, reading).await.ok().flatten();
+        table.is_some_and(|table| table.rows.iter().any(|row| row.metrics.denied > 0))
     }
 
     fn reader(&self, datacenter: &ConsulDatacenter) -> SharedReader {

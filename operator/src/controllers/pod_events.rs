@@ -3,6 +3,8 @@
 //! Admission warnings go to the client that creates a pod, which is usually a controller. The injector therefore also
 //! writes them into an annotation, and the leader publishes that as an Event once the pod exists.
 
+mod members;
+mod neighbours;
 mod replacement;
 mod startup;
 
@@ -17,6 +19,7 @@ use lictor_runtime::Backoff;
 use lictor_types::namespaced;
 use tracing::Instrument;
 
+pub use self::members::denied_members_note;
 use self::replacement::Replacements;
 use super::lookup::Lookup;
 use crate::k8s::cache::{CachedPod, CachedService, Caches};
@@ -40,7 +43,9 @@ pub(super) async fn run(client: Client, lookup: &Lookup, events: Events, caches:
     tokio::join!(
         follow_pods(&client, &events, &caches),
         follow_names(&events, &caches),
-        startup::follow(&client, lookup, &events, &caches)
+        startup::follow(&client, lookup, &events, &caches),
+        neighbours::follow(&events, &caches),
+        members::follow(lookup, &events, &caches),
     );
 }
 

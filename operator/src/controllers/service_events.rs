@@ -42,6 +42,7 @@ pub(super) async fn run(client: Client, lookup: &Lookup, events: Events, caches:
     let reconciles = Reconciles::of_cluster("service events", BACKOFF);
     let (mut changes, mut checked) = (caches.services.changes(), Checked::new());
     let mut api_targets = caches.api_targets.each_ref().map(Cache::changes);
+    let mut ingresses = caches.ingress_targets.changes();
     loop {
         sleep(DEBOUNCE).await;
         let is_success = reconciles.run(check(&client, lookup, &events, &caches, &mut checked)).await.is_ok();
@@ -49,6 +50,7 @@ pub(super) async fn run(client: Client, lookup: &Lookup, events: Events, caches:
         tokio::select! {
             () = sleep(if is_success { REPEAT_INTERVAL } else { reconciles.backoff() }) => {}
             () = changes.next() => {}
+            () = ingresses.next() => {}
             _ = select_all(api_targets.iter_mut().map(|changes| Box::pin(changes.next()))) => {}
         }
     }
@@ -105,7 +107,7 @@ async fn check(
 ) -> Result<(), ApiError> {
     let (mut before, mut result) = (std::mem::take(checked), Ok(()));
     for service in
-        caches.with_api_callers(caches.services.all()).into_iter().filter(|service| may_have_problems(service))
+        caches.with_plain_callers(caches.services.all()).into_iter().filter(|service| may_have_problems(service))
     {
         let key = (service.namespace.clone(), service.name.clone());
         let last = before.remove(&key).filter(|(it, at)| *it == service && at.elapsed() < REPEAT_INTERVAL);
@@ -167,6 +169,12 @@ mod tests {
             ("model", json!({ "ports": [{ "port": 8600 }] }), Some(("SidecarPortTargeted", "restart the pods"))),
             ("other", json!({ "ports": [{ "port": 15001 }] }), Some(("SidecarPortTargeted", "choose another"))),
             ("metrics", json!({ "ports": [{ "port": 20001 }] }), None),
+            (
+                "monitored",
+                json!({ "ports": [{ "name": "http-metrics", "port": 9102 }] }),
+                Some(("PlainCallersReset", "by a Prometheus without a sidecar")),
+            ),
+            ("site", json!({ "ports": [{ "name": "web", "port": 80, "targetPort": 8080 }] }), None),
         ] {
             cluster.add_service(name, spec);
             run_for(minute, &mut running).await;
@@ -178,6 +186,14 @@ mod tests {
         cluster.caches.api_targets[1].seed("", "policy", Some(crate::shared::ApiTarget::all_in(&configuration)));
         run_for(minute, &mut running).await;
         cluster.assert_event("inner", Some(("PlainCallersReset", "the API server's calls")));
+
+        let backend = json!({ "service": { "name": "site", "port": { "name": "web" } } });
+        let ingress =
+            json!({ "metadata": { "namespace": "apps", "name": "shop" }, "spec": { "defaultBackend": backend } });
+        let targets = crate::shared::IngressTarget::all_in(&serde_json::from_value(ingress).unwrap());
+        cluster.caches.ingress_targets.seed("apps", "shop", Some(targets));
+        run_for(minute, &mut running).await;
+        cluster.assert_event("site", Some(("PlainCallersReset", "calls for the Ingress \"shop\"")));
 
         cluster.store("/v1/config/proxy-defaults/global", json!({ "MutualTLSMode": "permissive" }));
         cluster.add_service("open", node_port);

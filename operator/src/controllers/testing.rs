@@ -81,6 +81,15 @@ impl Workloads {
         self.api.hold(&format!("/api/v1/namespaces/apps/pods/{name}"), pod);
     }
 
+    /// Adds a NetworkPolicy that allows the pods of `apps` no egress but DNS.
+    pub(crate) fn add_egress_policy(&self) {
+        let spec = json!({ "policyTypes": ["Egress"], "egress": [{ "ports": [{ "port": 53, "protocol": "UDP" }] }] });
+        let policy = json!({ "metadata": { "namespace": "apps", "name": "dns-only" }, "spec": spec });
+
+        self.caches.network_policies.seed("apps", "dns-only", Some(from_value(policy).expect("a NetworkPolicy")));
+        self.caches.namespaces.seed("", "consul", Some(CachedNamespace::default()));
+    }
+
     /// Adds a Service that selects `app: web`, and returns it.
     pub(crate) fn add_service(&self, name: &str, mut spec: Value) -> Value {
         spec["selector"] = json!({ "app": "web" });

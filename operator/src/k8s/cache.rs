@@ -17,6 +17,7 @@ pub(crate) mod slices;
 pub(crate) mod sync_fields;
 mod updates;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -25,21 +26,26 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, Resource, ResourceExt};
-use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_crds::v1alpha1::{ConsulDatacenter, INJECT_LABEL};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::k8s::api_callers::ApiTarget;
 use crate::k8s::assignment::is_in_scope;
+use crate::k8s::ingresses::IngressTarget;
 use crate::k8s::labels::CONSUL_STATUS;
 use crate::k8s::names::INJECTED_LABEL;
+use crate::k8s::network_policy;
 
 pub(crate) use definitions::Definition;
 pub(crate) use objects::CachedPod;
+#[cfg(test)]
+pub(crate) use objects::DerivedName;
 pub use objects::{CachedNamespace, CachedService, CachedServicePort, TargetPort, datacenter_of};
 pub(crate) use on_demand::{Demand, OnDemand};
 pub(crate) use restores::Restores;
@@ -62,7 +68,10 @@ pub(crate) struct Caches {
     pub limit_ranges: Cache<Vec<LimitRangeItem>>,
     /// One for each of [`ApiTarget::kinds`].
     pub api_targets: [Cache<Vec<ApiTarget>>; 3],
+    pub ingress_targets: Cache<Vec<IngressTarget>>,
     pub definitions: Cache<Definition>,
+    /// Filled on the leader only. Nothing waits for it, because a chart of an earlier release does not allow its watch.
+    pub network_policies: Cache<NetworkPolicy>,
     /// Pods that passed the injector and have not terminated. Filled on the leader only.
     pub pods: Cache<CachedPod>,
     /// The pods that have terminated, while a slice lists them. Filled on the leader only.
@@ -103,6 +112,7 @@ impl Caches {
             namespaces: self.namespaces.clone(),
             services: self.services.clone(),
             api_targets: self.api_targets.clone(),
+            ingress_targets: self.ingress_targets.clone(),
             definitions: self.definitions.clone(),
             ..Self::default()
         }
@@ -124,18 +134,20 @@ impl Caches {
         let api_targets = self.api_targets.iter().zip(ApiTarget::kinds()).map(|(cache, kind)| {
             cache.follow(Api::all_with(client.clone(), &kind), all(), |object| Some(ApiTarget::all_in(object)))
         });
+        let ingress_targets = |ingress: &Ingress| Some(IngressTarget::all_in(ingress));
         let limits = |range: &LimitRange| Some(range.spec.as_ref()?.limits.clone());
 
         tokio::join!(
             futures_util::future::join_all(api_targets),
+            Box::pin(self.ingress_targets.follow(Api::all(client.clone()), all(), ingress_targets)),
             Box::pin(self.limit_ranges.follow(Api::all(client.clone()), all(), limits)),
             self.namespaces.follow(Api::<Namespace>::all(client.clone()), all(), |it| Some(it.into())),
             self.services.follow(Api::<Service>::all(client.clone()), all(), |it| Some(it.into())),
         );
     }
 
-    /// Notes in `services` which of their ports the API server calls.
-    pub(crate) fn with_api_callers(&self, mut services: Vec<Arc<CachedService>>) -> Vec<Arc<CachedService>> {
+    /// Notes in `services` which of their ports the API server calls, or an ingress controller outside the mesh.
+    pub(crate) fn with_plain_callers(&self, mut services: Vec<Arc<CachedService>>) -> Vec<Arc<CachedService>> {
         for targets in self.api_targets.iter().flat_map(Cache::all) {
             for target in targets.iter() {
                 let is_target = |service: &&mut Arc<CachedService>| {
@@ -146,15 +158,47 @@ impl Caches {
                 }
             }
         }
+
+        let controllers = OnceCell::new();
+        for service in &mut services {
+            let targets = self.ingress_targets.in_namespace(&service.namespace);
+            for target in targets.iter().flat_map(|targets| targets.iter()) {
+                let Some(port) = target.port_of(service).map(|port| port.target.clone()) else { continue };
+
+                let meshed = controllers.get_or_init(|| self.labelled_services());
+                if !meshed.iter().any(|controller| target.is_served_by(controller)) {
+                    Arc::make_mut(service).ingress_ports.push((target.ingress.clone(), port));
+                }
+            }
+        }
         services
     }
 
-    /// Fills the pod caches. Runs on the leader and never returns.
+    /// The Services that are reachable from outside the cluster, in the namespaces whose pods all get a sidecar.
+    fn labelled_services(&self) -> Vec<Arc<CachedService>> {
+        let (key, value) = INJECT_LABEL;
+        let is_labelled = |name: &str| {
+            self.namespaces
+                .get("", name)
+                .is_some_and(|namespace| namespace.labels.get(key).is_some_and(|set| set == value))
+        };
+
+        let mut services = self.services.all();
+        services.retain(|service| service.service_type() != "ClusterIP" && is_labelled(&service.namespace));
+        services
+    }
+
+    /// Fills the caches of pods and their NetworkPolicies. Runs on the leader and never returns.
     pub(crate) async fn watch_pods(&self, client: Client) {
         let config = watcher::Config::default().labels(INJECTED_LABEL).fields(NOT_ENDED);
         let of_consul = config.clone().labels(&format!("{CONSUL_STATUS}=injected,{INJECTED_LABEL}!=true"));
         tokio::join!(
             self.pods.follow(Api::<Pod>::all(client.clone()), config, |it| Some(it.into())),
+            Box::pin(self.network_policies.follow(
+                Api::all(client.clone()),
+                watcher::Config::default(),
+                network_policy::trim
+            )),
             self.consul_pods.follow(Api::<Pod>::all(client), of_consul, ResourceExt::uid),
             self.watch_exits(),
         );

@@ -17,7 +17,16 @@ pub(crate) fn resolve_target(spec: &PodSpec, target: &TargetPort) -> Option<u16>
 
 /// Whether the Service's manifest shows callers without a sidecar.
 pub(crate) fn has_plain_callers(service: &CachedService) -> bool {
-    external_callers(service).is_some() || !service.scraped_ports.is_empty() || !service.api_server_ports.is_empty()
+    let is_scraped = !service.scraped_ports.is_empty() || service.ports.iter().any(|port| is_metrics_name(&port.name));
+    let is_called = !service.api_server_ports.is_empty() || !service.ingress_ports.is_empty();
+
+    external_callers(service).is_some() || is_scraped || is_called
+}
+
+/// Whether a Service's port with this name is meant for a ServiceMonitor.
+#[doc(hidden)]
+pub fn is_metrics_name(name: &str) -> bool {
+    name.split('-').any(|part| ["metrics", "prometheus", "prom"].contains(&part))
 }
 
 /// The warnings about those callers of the Service that a strict pod resets.
@@ -31,10 +40,21 @@ pub(crate) fn plain_callers(service: &CachedService, spec: &PodSpec, rules: &Red
     let called = called.filter_map(|port| resolve_target(spec, &port.target));
     let calls = format!("the API server's calls of the Service {:?}", service.name);
 
-    [external, reset_warning(&scrapes, scraped, rules), reset_warning(&calls, called, rules)]
-        .into_iter()
-        .flatten()
-        .collect()
+    let mut warnings = vec![external, reset_warning(&scrapes, scraped, rules), reset_warning(&calls, called, rules)];
+    // The annotations have had their own warning.
+    let monitored = service
+        .ports
+        .iter()
+        .filter(|port| is_metrics_name(&port.name) && !service.scraped_ports.contains(&port.target));
+    let monitors = format!("scrapes of the Service {:?} by a Prometheus without a sidecar", service.name);
+    warnings.push(reset_warning(&monitors, monitored.filter_map(|port| resolve_target(spec, &port.target)), rules));
+
+    if let Some((ingress, _)) = service.ingress_ports.first() {
+        let calls = format!("calls for the Ingress {ingress:?} by a controller without a sidecar");
+        let ports = service.ingress_ports.iter().filter_map(|(_, target)| resolve_target(spec, target));
+        warnings.push(reset_warning(&calls, ports, rules));
+    }
+    warnings.into_iter().flatten().collect()
 }
 
 /// The warning for `callers` that dial `ports` without mTLS. `None` if the rules redirect none of them.

@@ -18,22 +18,63 @@ const MERGE_KEYS: [(&str, &str); 9] = [
     ("topologySpreadConstraints", "topologyKey"),
 ];
 
+/// The fields of a merged template that this release does not know. A newer Kubernetes may.
+pub(crate) struct UnknownFields {
+    /// The path of the first.
+    pub first: String,
+    complete: Value,
+}
+
+impl UnknownFields {
+    /// Puts them back into `template`, which is the merged one as JSON.
+    pub(crate) fn restore(&self, template: &mut Value) {
+        restore(template, &self.complete);
+    }
+}
+
 /// Returns the merged template. The error names the field that is unknown or belongs to the operator.
 pub(crate) fn merged(base: &PodTemplateSpec, patch: &Value) -> Result<PodTemplateSpec, String> {
+    match merged_with_unknown(base, patch)? {
+        (_, Some(unknown)) => Err(format!("{} is not a field of a pod template", unknown.first)),
+        (template, None) => Ok(template),
+    }
+}
+
+/// As [`merged`], for a caller that lets the API server decide on unknown fields.
+pub(crate) fn merged_with_unknown(
+    base: &PodTemplateSpec,
+    patch: &Value,
+) -> Result<(PodTemplateSpec, Option<UnknownFields>), String> {
     let base = json!(base);
     let own = base["spec"]["containers"][0]["name"].as_str().unwrap_or_default();
     let mut merged = base.clone();
     merge(&mut merged, patch, "");
     let template: PodTemplateSpec = typed(&merged).map_err(|error| error.to_string())?;
-    if let Some(path) = unknown_field(&merged, &json!(template)) {
-        return Err(format!("{} is not a field of a pod template", path.trim_start_matches('.')));
-    }
     if let Some(other) = template.spec.iter().flat_map(|pod| &pod.containers).find(|it| it.image.is_none()) {
         return Err(format!("container {:?} has no image; the operator's container is named {own:?}", other.name));
     }
-    match changed_field(&base, &merged, own) {
-        Some(field) => Err(format!("{field} is set by the operator")),
-        None => Ok(template),
+    if let Some(field) = changed_field(&base, &merged, own) {
+        return Err(format!("{field} is set by the operator"));
+    }
+
+    let first = unknown_field(&merged, &json!(template)).map(|path| path.trim_start_matches('.').to_owned());
+    Ok((template, first.map(|first| UnknownFields { first, complete: merged })))
+}
+
+/// Adds the fields of `complete` that `decoded` lacks.
+fn restore(decoded: &mut Value, complete: &Value) {
+    match (decoded, complete) {
+        (Value::Object(decoded), Value::Object(complete)) => {
+            for (field, value) in complete.iter().filter(|(_, value)| !value.is_null()) {
+                restore(decoded.entry(field).or_insert_with(|| value.clone()), value);
+            }
+        }
+        (Value::Array(decoded), Value::Array(complete)) => {
+            for (item, complete) in decoded.iter_mut().zip(complete) {
+                restore(item, complete);
+            }
+        }
+        _ => {}
     }
 }
 

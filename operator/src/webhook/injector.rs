@@ -11,6 +11,8 @@
 //! - Deciding and patching are pure, and injecting an injected pod gives what injecting the original gives.
 
 pub(super) mod annotations;
+mod budget;
+mod caveats;
 mod containers;
 mod decide;
 mod error;

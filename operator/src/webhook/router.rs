@@ -161,7 +161,7 @@ impl Webhook {
 
         let mut changes = self.caches.services.changes();
         loop {
-            let services = self.caches.with_api_callers(self.caches.services.in_namespace(&namespace.name));
+            let services = self.caches.with_plain_callers(self.caches.services.in_namespace(&namespace.name));
             let context = AdmissionContext {
                 has_cni: self.has_cni,
                 uses_multus: self.uses_multus,

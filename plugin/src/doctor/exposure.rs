@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::networking::v1::Ingress;
 use kube::api::{DynamicObject, ListParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
 use lictor_crds::v1alpha1::Profile;
 use lictor_operator::admission::CachedService;
-use lictor_operator::shared::{ApiTarget, INJECTED_LABEL, parse_bool};
+use lictor_operator::shared::{ApiTarget, INJECTED_LABEL, IngressTarget, is_metrics_name, parse_bool};
 
 use crate::Result;
 use crate::checks::{Check, Outcome};
@@ -47,6 +48,7 @@ pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter) -> Result<
     checks.extend(unredirected(&services, &sidecars));
     checks.extend(without_sidecar(&services, &all));
     checks.extend(loopback_callers(&sidecars));
+    checks.extend(other_protocols(&services, &sidecars));
 
     let api_targets = match api_targets(cluster).await {
         Ok(targets) => targets,
@@ -55,7 +57,13 @@ pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter) -> Result<
             Vec::new()
         }
     };
-    let entries = entries(&services, &sidecars, &api_targets);
+    let mut entries = entries(&services, &sidecars, &api_targets);
+    match list(&Api::<Ingress>::all(cluster.client.clone()), ListParams::default(), "Ingresses").await {
+        Ok(ingresses) => entries.extend(ingress_entries(&services, &ingresses)),
+        Err(error) => checks.push(Check::new("outside", Outcome::Skipped, error.to_string())),
+    }
+
+    entries.retain(|entry| entry.sidecar.intercepts(entry.port));
     if !entries.is_empty() && datacenter.status.leader.is_none() {
         checks.push(Check::new("outside", Outcome::Skipped, format!("{datacenter} has no leader")));
     } else if !entries.is_empty() {
@@ -127,6 +135,48 @@ fn without_sidecar(services: &[MeshService<'_>], pods: &[PartialObjectMeta<Pod>]
     Some(Check::warning("bypass", message, "give them a sidecar, or narrow the Service's selector"))
 }
 
+/// The declared UDP and SCTP ports, which pass the sidecar.
+fn other_protocols(services: &[MeshService<'_>], sidecars: &[Sidecar]) -> Option<Check> {
+    let mut ports = BTreeSet::from_iter(services.iter().flat_map(|service| ports_without_tcp(service.object)));
+
+    // A Service's ports mostly repeat those of its pods.
+    let listed_by_service = services.iter().filter(|service| !ports_without_tcp(service.object).is_empty());
+    let covered = BTreeSet::from_iter(listed_by_service.flat_map(|service| &service.sidecars).map(ToString::to_string));
+    for sidecar in sidecars.iter().filter(|sidecar| !covered.contains(&sidecar.to_string())) {
+        let declared = sidecar
+            .pod
+            .spec
+            .iter()
+            .flat_map(|spec| &spec.containers)
+            .flat_map(|container| container.ports.iter().flatten());
+        for port in declared {
+            if let Some(protocol) = port.protocol.as_deref().filter(|protocol| *protocol != "TCP") {
+                ports.insert(format!("{protocol} port {} of pod {sidecar}", port.container_port));
+            }
+        }
+    }
+
+    unprotected(ports)
+}
+
+/// The finding for `ports`, which are not TCP.
+pub(super) fn unprotected(ports: impl IntoIterator<Item = String>) -> Option<Check> {
+    let message = format!("the mesh proxies only TCP, so these stay unprotected: {}", listed(ports)?);
+    Some(Check::warning(
+        "network",
+        message,
+        "restrict them with a NetworkPolicy, or configure the applications to use TCP",
+    ))
+}
+
+pub(super) fn ports_without_tcp(service: &Service) -> Vec<String> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let others =
+        ports.filter_map(|port| Some((port.protocol.as_deref().filter(|protocol| *protocol != "TCP")?, port.port)));
+
+    others.map(|(protocol, port)| format!("{protocol} port {port} of Service {}", qualified(service))).collect()
+}
+
 fn loopback_callers(sidecars: &[Sidecar]) -> Option<Check> {
     let sees_localhost = |sidecar: &&Sidecar| {
         let config = sidecar.config();
@@ -142,7 +192,7 @@ fn loopback_callers(sidecars: &[Sidecar]) -> Option<Check> {
     Some(Check::warning("source", message, "set their annotation lictor.dev/source-address to pod"))
 }
 
-/// The redirected ports behind node ports, load balancers, external IPs, host ports, scrape annotations and webhooks.
+/// The ports behind node ports, load balancers, external IPs, host ports, scrapes and webhooks.
 fn entries<'a>(services: &[MeshService<'a>], sidecars: &'a [Sidecar], api_targets: &[ApiTarget]) -> Vec<Entry<'a>> {
     let mut entries = Vec::new();
     for MeshService { object, fields, sidecars } in services {
@@ -157,7 +207,10 @@ fn entries<'a>(services: &[MeshService<'a>], sidecars: &'a [Sidecar], api_target
         for &sidecar in sidecars {
             let targets = || fields.ports.iter().filter_map(|port| pods::target_port(&sidecar.pod, &port.target));
             let exposed = targets().filter(|_| is_exposed).map(|port| (fields.service_type(), port));
-            let scraped = scrape_ports(object.annotations(), targets()).into_iter().map(|port| ("scraped", port));
+            let monitored = fields.ports.iter().filter(|port| is_metrics_name(&port.name));
+            let monitored = monitored.filter_map(|port| pods::target_port(&sidecar.pod, &port.target));
+            let scraped = scrape_ports(object.annotations(), targets()).into_iter().chain(monitored);
+            let scraped = scraped.map(|port| ("scraped", port));
             let called = fields.ports.iter().filter(|port| is_called(port.port));
             let called =
                 called.filter_map(|port| Some(("the API server's", pods::target_port(&sidecar.pod, &port.target)?)));
@@ -180,7 +233,28 @@ fn entries<'a>(services: &[MeshService<'a>], sidecars: &'a [Sidecar], api_target
             port,
         }));
     }
-    entries.retain(|entry| entry.sidecar.intercepts(entry.port));
+    entries
+}
+
+/// The ports that an ingress controller calls, unless a Service of the mesh looks like that controller's.
+fn ingress_entries<'a>(services: &[MeshService<'a>], ingresses: &[Ingress]) -> Vec<Entry<'a>> {
+    let mut targets = Vec::from_iter(ingresses.iter().flat_map(IngressTarget::all_in));
+    targets.retain(|target| !services.iter().any(|service| target.is_served_by(&service.fields)));
+
+    let mut entries = Vec::new();
+    for target in &targets {
+        let Some((service, port)) =
+            services.iter().find_map(|service| Some((service, target.port_of(&service.fields)?)))
+        else {
+            continue;
+        };
+
+        for &sidecar in &service.sidecars {
+            let Some(port) = pods::target_port(&sidecar.pod, &port.target) else { continue };
+            let description = format!("Ingress {}/{} (port {port})", target.namespace, target.ingress);
+            entries.push(Entry { description, sidecar, port });
+        }
+    }
     entries
 }
 

@@ -18,7 +18,7 @@ use lictor_crds::v1alpha1::{ConsulDatacenter, INJECT_LABEL};
 use lictor_operator::admission::CachedNamespace;
 use lictor_operator::shared::{CREATE_DATACENTER, holder_of, how_to_join};
 
-use super::{audit, outcome, permissive, policies};
+use super::{audit, members, outcome, permissive, policies};
 use crate::checks::Check;
 use crate::cluster::{Cluster, list};
 use crate::datacenter::Datacenter;
@@ -53,6 +53,7 @@ pub(super) async fn check(cluster: &Cluster, name: &str) -> Vec<Check> {
     add("webhook", webhook(cluster, &subject).await);
     add("workloads", workloads::check(cluster, &subject).await);
     add("network", network::check(cluster, &subject).await);
+    add(members::NAME, members::check(cluster, &subject.datacenter, progress::injected(cluster, &subject).await).await);
     add("sidecars", progress::sidecars(cluster, &subject).await);
     add("permissive", progress::permissive_services(cluster, &subject).await);
     add("callers", progress::plain_callers(cluster, &subject).await);

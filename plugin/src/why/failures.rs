@@ -99,7 +99,7 @@ fn is_from(caller: &Observed, failure: &Failure) -> bool {
 fn finding(at: &Observed, failure: &Failure) -> Option<Check> {
     let cause = match failure.cause {
         Cause::ClosedPort => "make the application listen on that port",
-        Cause::Unreachable => "check that the destination is up, and that no NetworkPolicy blocks it (20000 for mTLS)",
+        Cause::Unreachable => "check that the destination is up, and that no NetworkPolicy blocks it",
         _ => "read the sidecar's log",
     };
     let fix = format!("{cause}; after a fix, the record stops failing this step in {CURRENT_SECONDS} s");

@@ -11,6 +11,7 @@ use lictor_peering::mesh::target_peer;
 use lictor_pod::ANY_PORT_META;
 use lictor_types::address_table::{POD_UID_META, Row};
 use lictor_types::check::SERF_HEALTH;
+use lictor_types::direct_ports;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -112,6 +113,14 @@ impl Instance {
 impl Backend {
     fn healthy(&self) -> impl Iterator<Item = &Instance> {
         self.instances.iter().filter(|instance| instance.failing(self.is_only_passing).next().is_none())
+    }
+
+    /// Whether the sidecar of `pod` accepts mTLS only at its inbound port. Only a proxy's instance shows that.
+    pub(super) fn has_older_sidecar_in(&self, pod: &Pod) -> bool {
+        let name = pod.metadata.name.as_deref().zip(pod.metadata.namespace.as_deref());
+        let mut proxies = self.instances.iter().filter(|instance| instance.service["Kind"] == "connect-proxy");
+
+        proxies.any(|proxy| proxy.pod() == name && proxy.service["Meta"][direct_ports::META].is_null())
     }
 
     fn of_target(target: &Value, home: &str, scope: Scope<'_>, payload: &Payload) -> Self {

@@ -3,7 +3,7 @@
 //! Serves `GET /started` (startup and liveness probe), `GET /ready`, `GET` or `POST /drain` (the `preStop` hook, called by
 //! `lictor sidecar drain`; responds once the drain completes) and `GET /metrics` (Prometheus text format). It handles
 //! one request per connection and reads no bodies. In a pod it also serves those of [`diagnosis`], [`tap`],
-//! [`restart`] and [`endpoints`], some on listeners of their own.
+//! [`restart`], [`scrape`] and [`endpoints`], some on listeners of their own.
 //!
 //! Invariants
 //! - `/drain` accepts only loopback clients, so it cannot be triggered from outside the pod.
@@ -12,6 +12,7 @@ mod cpu_wait;
 mod diagnosis;
 pub(crate) mod endpoints;
 mod restart;
+mod scrape;
 mod tap;
 
 use std::convert::Infallible;
@@ -39,10 +40,8 @@ use super::startup::gateway::GatewayStatus;
 
 /// Maximum concurrent requests: enough for the probes and hooks of a pod with many containers.
 const MAX_REQUESTS: usize = 128;
-/// Maximum concurrent requests on the metrics listener, each of which buffers the application's metrics.
-const MAX_SCRAPES: usize = 4;
-/// Timeout of an exchange on the metrics listener, whose responses can exceed the socket buffer.
-const SCRAPE_EXCHANGE_LIMIT: Duration = Duration::from_secs(20);
+/// Maximum concurrent requests on the metrics listener, each of which buffers the sidecar's metrics.
+const MAX_SCRAPES: usize = 16;
 /// Maximum size of a request's headers, in bytes.
 const MAX_HEAD: usize = 8 * 1024;
 /// Timeout for reading a request. Responses fit in the socket buffer, so writes never block.
@@ -144,7 +143,8 @@ impl Health {
                             ended = health.exchange(stream, from.ip(), kind) => if let Err(error) = ended {
                                 tracing::debug!(%error, "health request failed");
                             },
-                            () = tokio::time::sleep(SCRAPE_EXCHANGE_LIMIT), if is_metrics => {}
+                            // Its responses can exceed the socket buffer.
+                            () = tokio::time::sleep(scrape::SCRAPE_LIMIT), if is_metrics => {}
                         }
                     });
                 }
@@ -161,16 +161,16 @@ impl Health {
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                     *upgrade.lock() = Some(hyper::upgrade::on(request));
                 }
-                return Ok(response);
+                return Ok(response.map(scrape::complete));
             }
             let (method, path) = (request.method().as_str(), request.uri().path());
             let reply = match kind {
                 Listener::Health => self.serve_health(method, path, from).await,
-                Listener::Metrics => self.serve_scrape(path).await,
+                Listener::Metrics => return Ok(self.serve_scrape(request.into_parts().0).await),
                 Listener::Graceful => self.serve_graceful(path).await,
                 Listener::Liveness => self.relay_probe(path).await.unwrap_or_else(|| Reply::of(StatusCode::NOT_FOUND)),
             };
-            Ok::<_, Infallible>(reply.into_response())
+            Ok::<_, Infallible>(reply.into_response().map(scrape::complete))
         });
         let mut server = http1::Builder::new();
         server.timer(TokioTimer::new()).header_read_timeout(EXCHANGE_LIMIT).max_buf_size(MAX_HEAD);

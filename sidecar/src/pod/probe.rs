@@ -7,8 +7,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Limited};
-use hyper::body::Bytes;
 use hyper::header::{ACCEPT, CONNECTION, HOST, HeaderName, HeaderValue, LOCATION, USER_AGENT};
 use hyper::{Request, Response, StatusCode};
 use lictor_agent_core::local::ask_url;
@@ -66,8 +64,8 @@ impl Prober {
     }
 }
 
-/// Sends one GET on `tcp`. Reads the body only if `body_max` is given, and fails if it is longer. There is no timeout.
-pub(crate) async fn get(tcp: TcpStream, get: &HttpGet, body_max: Option<usize>) -> Result<Response<Bytes>, ProbeError> {
+/// Sends one GET on `tcp`, and returns the response's head. There is no timeout.
+async fn get(tcp: TcpStream, get: &HttpGet) -> Result<Response<()>, ProbeError> {
     let target = tcp.peer_addr().map_err(ProbeError::other)?;
     let request = request(target, get)?;
     let stream: Stream = if get.is_https {
@@ -77,14 +75,7 @@ pub(crate) async fn get(tcp: TcpStream, get: &HttpGet, body_max: Option<usize>) 
         Box::new(tcp)
     };
     let (mut sender, connection) = one_shot::handshake(stream).await.map_err(ProbeError::other)?;
-    let exchange = async {
-        let (head, body) = sender.send_request(request).await.map_err(ProbeError::other)?.into_parts();
-        let body = match body_max {
-            Some(limit) => Limited::new(body, limit).collect().await.map_err(ProbeError::other)?.to_bytes(),
-            None => Bytes::new(),
-        };
-        Ok(Response::from_parts(head, body))
-    };
+    let exchange = async { Ok(sender.send_request(request).await.map_err(ProbeError::other)?.map(drop)) };
     connection.drive(exchange).await.map_err(|failure| failure.error)
 }
 
@@ -93,7 +84,7 @@ async fn follow_redirects(target: SocketAddr, mut request: HttpGet) -> Result<()
     let origin = format!("{}://{target}", if request.is_https { "https" } else { "http" });
     for _ in 0..=REDIRECTS_MAX {
         let tcp = one_shot::connect(&[target], None).await.map_err(ProbeError::other)?;
-        let response = get(tcp, &request, None).await?;
+        let response = get(tcp, &request).await?;
         let status = response.status();
         if !status.is_success() && !status.is_redirection() {
             return Err(ProbeError::Status(status));

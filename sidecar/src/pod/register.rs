@@ -18,6 +18,7 @@ use lictor_pod::gateway::{self, GatewayKind};
 use lictor_pod::{ANY_PORT_META, READINESS_CHECK};
 use lictor_proxy::UpstreamSpec;
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
+use lictor_types::direct_ports::DirectPorts;
 use lictor_types::error::ErrorKind;
 use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY, ServiceAddress};
 use lictor_types::{Answer, ApiError, Credential, NodeName, Query, QueryOptions, ServiceId};
@@ -262,6 +263,7 @@ impl Registrations {
             port,
             meta: self
                 .any_port_meta(spec)
+                .chain(self.direct_ports_meta(spec))
                 .chain([(FEATURES_KEY.into(), "http,traffic,peers,guards,ports".into())])
                 .collect(),
             // Check the application, not the proxy: callers select by the proxy instance, which is useless without its
@@ -308,6 +310,11 @@ impl Registrations {
 
     fn any_port_meta(&self, spec: &ServiceSpec) -> impl Iterator<Item = (String, String)> {
         self.accepts_any_port(spec).then(|| (ANY_PORT_META.into(), "true".into())).into_iter()
+    }
+
+    /// The entry that makes callers dial the application's own ports, which a transparent pod redirects to the sidecar.
+    fn direct_ports_meta(&self, spec: &ServiceSpec) -> Option<(String, String)> {
+        DirectPorts::new(spec.port, self.pod.redirect.as_ref()?.exclude_inbound_ports.clone()).meta()
     }
 
     fn check(&self, spec: &ServiceSpec, what: &str) -> CheckDefinition {

@@ -1,6 +1,6 @@
 //! The settings that a sidecar has only in a Kubernetes pod.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use lictor_pod::{ANY_PORT_META, PodConfig};
@@ -82,11 +82,34 @@ impl PodSettings {
         if is_pod {
             let others = self.other_addresses.iter().copied().filter(|other| other.ip() != settings.address);
             let addresses: Vec<_> = [SocketAddr::new(settings.address, 0)].into_iter().chain(others).collect();
-            return Ok(ApplicationAddresses::of_namespace(&addresses, source));
+            let application = ApplicationAddresses::of_namespace(&addresses, source);
+
+            return Ok(match self.restored_address(settings.address) {
+                Some(pod) if source.is_unspecified() => application.restoring_callers(pod),
+                _ => application,
+            });
         }
         ApplicationAddresses::single(settings.local_address, source).map_err(|_| {
             SettingsError::Missing("-source-address cannot reach an application at ::1: use -local-address=127.0.0.1")
         })
+    }
+
+    /// The pod's primary `address`, if the application is to see its callers' addresses there and the rules do that.
+    fn restored_address(&self, address: IpAddr) -> Option<Ipv4Addr> {
+        self.redirect.as_ref().filter(|rules| rules.restores_callers)?;
+
+        // Callers dial the primary address, so their own is of that family.
+        match address {
+            IpAddr::V4(pod) if lictor_redirect::restores_callers(pod) => return Some(pod),
+            IpAddr::V4(_) => tracing::warn!(
+                "the application sees the pod's address in place of its callers': the pod's rules lack the chain for \
+                 that; upgrade the CNI plugin, or load the kernel module nft_nat, and then replace the pod"
+            ),
+            IpAddr::V6(_) => {
+                tracing::warn!("the application sees the pod's address in place of its callers': that needs IPv4");
+            }
+        }
+        None
     }
 
     /// The ports that no caller may name: the sidecar's listeners, and the services' main ports, each of which has an

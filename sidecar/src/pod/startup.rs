@@ -24,6 +24,7 @@ pub(crate) mod simulated;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use lictor_agent::client::ClientDeps;
 use lictor_agent_core::Agent;
@@ -447,6 +448,8 @@ impl Shared {
     }
 
     fn health(&self, credentials: Vec<Credentials>, tasks: &Tasks) -> Health {
+        let added_hold = self.pod.config.hold_seconds.map(|seconds| Duration::from_secs(seconds.into()));
+
         Health {
             step: self.step.subscribe(),
             drain: self.drain.clone(),
@@ -459,7 +462,7 @@ impl Shared {
                 prober: self.prober(),
                 application: self.application.clone(),
                 listening: Arc::clone(&self.listening),
-                hold_limit: self.settings.drain_limit / 2,
+                hold_limit: added_hold.unwrap_or(self.settings.drain_limit / 2),
                 restart: Arc::clone(&self.restart),
                 workers: self.pod.workers.clone(),
             }),

@@ -114,6 +114,11 @@ impl Destinations {
         self.peers.at(dialled.ip()).or_else(|| self.index.borrow().as_ref()?.by_address.get(&dialled).cloned())
     }
 
+    /// Whether any hostname gets a virtual address in place of its own.
+    pub(super) fn has_hostnames(&self) -> bool {
+        self.index.borrow().as_ref().is_some_and(|index| !index.virtual_addresses.is_empty())
+    }
+
     /// The response to a DNS query for the address of a destination's hostname.
     pub(super) fn respond(&self, query: &[u8]) -> Option<Vec<u8>> {
         let question = dns::Question::parse(query)?;

@@ -5,28 +5,35 @@
 //!
 //! The hostname of a destination gets its virtual address instead.
 //!
-//! A ClusterIP in a response counts as in use, so that its row is on its way before the application dials it.
+//! A ClusterIP in a response counts as in use, so that its row is on its way before the application dials it. One
+//! without ready endpoints is [marked](super::unready) first.
 
 mod addresses;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lictor_agent_core::Agent;
 use lictor_dns::DnsHandler;
 use lictor_dns::resolve::{Transport, reply_with};
 use lictor_proxy::io::Connections;
 use lictor_proxy::io::socket::{self, BoundPort};
+use lictor_proxy::outbound::Dialer;
+use lictor_proxy::telemetry::Counters;
+use lictor_redirect::{Mark, Marker};
 use lictor_runtime::{AcceptFailures, Tasks};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Table;
 use super::destinations::Destinations;
+use super::unready::UnreadyServices;
 use super::usage::Usage;
 
 /// The port of name servers.
@@ -41,11 +48,22 @@ const IN_FLIGHT_MAX: usize = 256;
 const EXCHANGE_LIMIT: Duration = Duration::from_secs(2);
 /// How long a TCP connection may be idle, or take for one message.
 const IDLE_LIMIT: Duration = Duration::from_secs(10);
+/// How often the name servers are marked again while the sidecar waits for its exit.
+const BYPASS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The sockets of one address.
 pub(super) struct DnsSockets {
     udp: std::net::UdpSocket,
     tcp: BoundPort,
+}
+
+/// The state of transparent mode that the relay reads.
+pub(super) struct RelayInputs {
+    pub(super) table: watch::Receiver<Table>,
+    pub(super) usage: Arc<Usage>,
+    pub(super) destinations: Arc<Destinations>,
+    pub(super) unready: Option<Arc<UnreadyServices>>,
+    pub(super) marker: Option<Marker>,
 }
 
 struct Relay {
@@ -55,9 +73,9 @@ struct Relay {
     resolving: Connections,
     relaying: Connections,
     streams: Connections,
-    table: watch::Receiver<Table>,
-    usage: Arc<Usage>,
-    destinations: Arc<Destinations>,
+    inputs: RelayInputs,
+    /// Whether the application has looked up a name that the cluster's name servers do not have.
+    has_own_names: AtomicBool,
     tasks: Tasks,
 }
 
@@ -69,14 +87,14 @@ impl DnsSockets {
     }
 }
 
-/// Serves `sockets` until `tasks` stop.
+/// Serves `sockets` until the tasks of `dialer` stop.
 pub(super) fn serve(
     sockets: Vec<DnsSockets>,
     agent: &Arc<Agent>,
-    (table, usage): (watch::Receiver<Table>, Arc<Usage>),
-    destinations: Arc<Destinations>,
-    tasks: &Tasks,
+    inputs: RelayInputs,
+    dialer: &Dialer,
 ) -> io::Result<()> {
+    let tasks = &dialer.tasks;
     if sockets.is_empty() {
         return Ok(());
     }
@@ -89,17 +107,52 @@ pub(super) fn serve(
     }
     let [resolving, relaying, streams] = [IN_FLIGHT_MAX; 3].map(Connections::limited_to);
     let handler = DnsHandler::of(agent, &resolv_conf);
+    let has_own_names = AtomicBool::new(false);
     let relay =
-        Relay { handler, name_servers, resolving, relaying, streams, table, usage, destinations, tasks: tasks.clone() };
+        Relay { handler, name_servers, resolving, relaying, streams, inputs, has_own_names, tasks: tasks.clone() };
     let relay = Arc::new(relay);
     for DnsSockets { udp, tcp } in sockets {
         tasks.spawn(Arc::clone(&relay).serve_udp(Arc::new(UdpSocket::from_std(udp)?)));
         tasks.spawn(Arc::clone(&relay).serve_tcp(tcp.listen()?));
     }
+
+    if let Some(marker) = relay.inputs.marker {
+        // The previous process may have left them marked.
+        relay.bypass(marker, false);
+        tasks.spawn(relay.bypass_during_restart(marker, Arc::clone(&dialer.counters)));
+    }
     Ok(())
 }
 
 impl Relay {
+    /// Sends the application's queries straight to its name servers once the sidecar is about to restart. A query that no
+    /// sidecar receives is lost, and the resolver repeats it only after 5 s.
+    async fn bypass_during_restart(self: Arc<Self>, marker: Marker, counters: Arc<Counters>) {
+        counters.wind_down.until_not_admitting().await;
+
+        loop {
+            // A late response is better than a wrong one: the name servers lack these names, or have other addresses.
+            let needs_sidecar = self.has_own_names.load(Ordering::Relaxed) || self.inputs.destinations.has_hostnames();
+            self.bypass(marker, !needs_sidecar);
+            sleep(BYPASS_INTERVAL).await;
+        }
+    }
+
+    fn bypass(&self, marker: Marker, is_bypassed: bool) {
+        for server in &self.name_servers {
+            marker.update(Mark::Bypassed, server.ip(), is_bypassed);
+        }
+    }
+
+    /// Whether `query` is for `.consul`, which is then recorded.
+    fn is_own(&self, query: &[u8]) -> bool {
+        let is_own = is_for_consul(query);
+        if is_own {
+            self.has_own_names.store(true, Ordering::Relaxed);
+        }
+        is_own
+    }
+
     async fn serve_udp(self: Arc<Self>, socket: Arc<UdpSocket>) {
         let (mut buffer, mut failures) = (vec![0; DATAGRAM_BYTES], AcceptFailures::new("a DNS query"));
         loop {
@@ -110,13 +163,13 @@ impl Relay {
                     continue;
                 }
             };
-            if let Some(response) = self.destinations.respond(&query) {
+            let is_ours = self.is_own(&query);
+            if let Some(response) = self.inputs.destinations.respond(&query) {
                 if let Err(error) = socket.send_to(&response, client).await {
                     tracing::debug!(%error, "failed to send DNS response");
                 }
                 continue;
             }
-            let is_ours = is_for_consul(&query);
             // Beyond the limit a query is dropped, as by a full socket buffer.
             let Some(permit) = (if is_ours { &self.resolving } else { &self.relaying }).enter() else { continue };
             let (relay, socket) = (Arc::clone(&self), Arc::clone(&socket));
@@ -126,10 +179,10 @@ impl Relay {
                 } else {
                     relay_udp(&relay.name_servers, &query).await
                 };
-                response.iter().for_each(|response| relay.prefetch(response));
-                if let Some(response) = response
-                    && let Err(error) = socket.send_to(&response, client).await
-                {
+                let Some(response) = response else { return };
+
+                Box::pin(relay.prepare_for(&response)).await;
+                if let Err(error) = socket.send_to(&response, client).await {
                     tracing::debug!(%error, "failed to send DNS response");
                 }
                 drop(permit);
@@ -162,11 +215,12 @@ impl Relay {
             lictor_proxy::io::socket::original_destination(&client).or(self.name_servers.first().copied());
         loop {
             let query = read_message(&mut client).await?;
-            if let Some(response) = self.destinations.respond(&query) {
+            let is_ours = self.is_own(&query);
+            if let Some(response) = self.inputs.destinations.respond(&query) {
                 write_message(&mut client, &response).await?;
                 continue;
             }
-            let response = if is_for_consul(&query) {
+            let response = if is_ours {
                 let response = reply_with(&self.handler, &query, Transport::Tcp, None, None).await;
                 response.ok_or(io::ErrorKind::InvalidData)?
             } else {
@@ -174,15 +228,30 @@ impl Relay {
                 write_message(&mut server, &query).await?;
                 read_message(&mut server).await?
             };
-            self.prefetch(&response);
+            self.prepare_for(&response).await;
             write_message(&mut client, &response).await?;
         }
     }
 
-    fn prefetch(&self, response: &[u8]) {
-        let table = self.table.borrow();
-        let is_service = |it: &IpAddr| table.is_in_service_range(*it) || table.is_virtual(*it);
-        addresses::in_response(response).filter(is_service).for_each(|it| drop(self.usage.enter(it, &table)));
+    /// Prepares for connections to the Services in `response`.
+    async fn prepare_for(&self, response: &[u8]) {
+        let RelayInputs { table, usage, unready, .. } = &self.inputs;
+        let mut cluster_ips = Vec::new();
+
+        for address in addresses::in_response(response) {
+            let table = table.borrow();
+            let is_cluster_ip = table.is_in_service_range(address);
+            if is_cluster_ip || table.is_virtual(address) {
+                drop(usage.enter(address, &table));
+            }
+            if is_cluster_ip {
+                cluster_ips.push(address);
+            }
+        }
+
+        if let Some(unready) = unready {
+            join_all(cluster_ips.into_iter().map(|address| unready.look_up(address))).await;
+        }
     }
 }
 

@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::destinations::Destinations;
 use super::policy::Policy;
-use super::route::{NO_RESPONSE, NO_VIRTUAL_OWNER, Peer, Route, fallback_reason, route};
+use super::route::{NO_RESPONSE, NO_VIRTUAL_OWNER, Peer, Route, callee, fallback_reason, is_redirected, route};
 use super::scopes::{Followed, Scopes};
 use super::sessions::Sessions;
 use super::usage::{InUse, Usage};
@@ -49,7 +49,7 @@ const MESH_ONLY: &str = "the destination is outside the mesh, and the mesh confi
 /// Routes the application's redirected connections.
 pub(crate) struct Redirected {
     dialer: Dialer,
-    on_demand: Arc<OnDemand>,
+    pub(super) on_demand: Arc<OnDemand>,
     scopes: Scopes,
     destinations: Arc<Destinations>,
     catalog: Catalog,
@@ -126,9 +126,25 @@ impl Redirected {
         });
         let upkeep = Arc::clone(&redirected);
         redirected.dialer.tasks.spawn(async move {
-            tokio::join!(upkeep.on_demand.drop_idle(), upkeep.catalog.watch_virtual_addresses(), upkeep.scopes.run());
+            tokio::join!(
+                upkeep.on_demand.drop_idle(),
+                upkeep.catalog.watch_virtual_addresses(),
+                upkeep.scopes.run(),
+                upkeep.follow_port_choice(),
+            );
         });
         redirected
+    }
+
+    /// Applies `inbound_port_only` now and after each change.
+    async fn follow_port_choice(&self) {
+        let mut policy = self.policy.clone();
+        loop {
+            self.dialer.set_inbound_port_only(policy.borrow_and_update().is_inbound_port_only());
+            if policy.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Accepts connections until cancelled.
@@ -180,7 +196,8 @@ impl Redirected {
             }
             route => {
                 let connect = Box::pin(self.connect(route, dialled, affinity.as_deref()));
-                self.dialer.proxy(application, caller, dialled, connect).await;
+                let callee = || callee(&self.table.borrow(), dialled);
+                self.dialer.proxy_to(application, (caller, dialled), connect, &callee).await;
             }
         }
     }
@@ -389,7 +406,10 @@ impl Redirected {
                 let inbound = SocketAddr::new(pod, service.inbound_port).to_string();
                 let expected = self.on_demand.identity_of(&service.name)?;
                 let port = Some(address.port()).filter(|port| *port != service.port);
-                let stream = self.dialer.handshake(&inbound, &expected, port).await?;
+                let is_direct = is_redirected(&self.table.borrow(), dialled, address);
+                let direct = is_direct.then_some(address.port());
+
+                let stream = self.dialer.handshake_with_pod(&inbound, &expected, port, direct).await?;
                 Ok(stream.map(Remote::Mesh))
             }
             Way::Plain(_) if !is_dns && self.policy.borrow().is_mesh_only() => Err(ConnectError::Refused(MESH_ONLY)),

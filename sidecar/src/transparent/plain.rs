@@ -1,22 +1,24 @@
-//! The listener for inbound connections without mTLS.
+//! Proxies inbound connections without mTLS.
 //!
 //! Invariants
 //! - A connection is carried only while its service is permissive. Going strict closes it.
-//! - It reaches the pod's address that was dialled: never loopback, and never another host. It also comes from that
-//!   address, so the application does not take it for a local one.
+//! - It reaches the pod's address that was dialled: never loopback, and never another host. It comes from the caller's
+//!   address or else from that one, so the application does not take it for a local one.
 //! - The drain does not end it: a load balancer may send calls for minutes, while the application's `preStop` hook waits.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_proxy::inbound::ApplicationAddresses;
 use lictor_proxy::io::copy::End;
 use lictor_proxy::io::{Connections, socket};
-use lictor_proxy::telemetry::{Counters, EdgeMetrics, FailureCause, Rejection, count, spawn_connection};
-use lictor_runtime::{AcceptFailures, Tasks};
+use lictor_proxy::telemetry::{Counters, EdgeMetrics, FailureCause, Rejection, count};
+use lictor_runtime::Tasks;
 use lictor_types::ServiceName;
 use lictor_types::traffic::{Direction, Edge};
-use tokio::net::{TcpListener, TcpStream};
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -37,34 +39,26 @@ pub(super) struct PlainInbound {
     pub(super) connections: Connections,
     pub(super) counters: Arc<Counters>,
     pub(super) tasks: Tasks,
+    pub(super) application: ApplicationAddresses,
+    /// When a rejection was last logged.
+    pub(super) logged: Mutex<Option<Instant>>,
 }
 
 impl PlainInbound {
-    /// Accepts until cancelled. The kubelet stops the sidecar only after the application has exited.
-    pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
-        let mut failures = AcceptFailures::new("a plain inbound connection");
-        let mut logged: Option<Instant> = None;
-        loop {
-            let (stream, caller) = match listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    failures.rest(&error).await;
-                    continue;
-                }
-            };
-            socket::reset_on_drop(&stream);
-            let Some(dialled) = socket::original_destination(&stream) else { continue };
-            if self.allows(&self.policy.borrow(), dialled.port()) && is_pod_address(dialled.ip()) {
-                spawn_connection(&self.tasks, "plain", caller, Arc::clone(&self).proxy(stream, dialled));
-                continue;
-            }
-            count(&self.counters.denied);
-            self.edge(dialled.port()).reject(Rejection::Denied, &caller);
-            self.counters.failures.record("", Some(caller.ip()), dialled.port(), FailureCause::PlainText, &STRICT);
-            if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-                logged = Some(Instant::now());
-                tracing::info!(%caller, %dialled, "{STRICT}");
-            }
+    /// Proxies a connection without mTLS if its port is permissive, and else resets it.
+    pub(super) async fn admit(self: Arc<Self>, stream: TcpStream, caller: SocketAddr, dialled: SocketAddr) {
+        if self.allows(&self.policy.borrow(), dialled.port()) && is_pod_address(dialled.ip()) {
+            return self.proxy(stream, dialled).await;
+        }
+
+        count(&self.counters.denied);
+        self.edge(dialled.port()).reject(Rejection::Denied, &caller);
+        self.counters.failures.record("", Some(caller.ip()), dialled.port(), FailureCause::PlainText, &STRICT);
+
+        let mut logged = self.logged.lock();
+        if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            *logged = Some(Instant::now());
+            tracing::info!(%caller, %dialled, "{STRICT}");
         }
     }
 
@@ -86,7 +80,7 @@ impl PlainInbound {
         };
         // Keepalive is best-effort.
         let _ = socket::prepare(&stream);
-        let mut application = match socket::dial(dialled, APPLICATION_LIMIT).await {
+        let mut application = match self.application.dial_as(caller.ip(), dialled, APPLICATION_LIMIT).await {
             Ok(application) => application,
             Err(error) => {
                 count(&self.counters.unreachable);

@@ -1,7 +1,9 @@
 //! The config entries that govern transparent mode: `mesh`, `proxy-defaults` and the pod's `service-defaults`.
 
 use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_types::address_table::ALWAYS_ACCEPT_CONNECTIONS;
 use lictor_types::config_entry::ConfigEntryKey;
+use lictor_types::direct_ports::INBOUND_PORT_ONLY;
 use lictor_types::{Answer, ConfigEntry, ConfigKind, Consistency, Query, Read, ServiceName};
 use tokio::sync::watch;
 
@@ -36,6 +38,24 @@ impl Policy {
         let mode = |kind, name| self.entry(kind, name)?.field("MutualTLSMode").as_str().filter(|it| !it.is_empty());
         let own = mode(ConfigKind::ServiceDefaults, service.as_str());
         own.or_else(|| mode(ConfigKind::ProxyDefaults, GLOBAL)) == Some("permissive")
+    }
+
+    /// Whether callers dial only the inbound ports, and never the application's.
+    pub(super) fn is_inbound_port_only(&self) -> bool {
+        self.is_on(INBOUND_PORT_ONLY)
+    }
+
+    /// Whether `connect` succeeds for a Service without ready endpoints too.
+    pub(super) fn always_accepts_connections(&self) -> bool {
+        self.is_on(ALWAYS_ACCEPT_CONNECTIONS)
+    }
+
+    /// Reads a switch in the `Config` of `proxy-defaults`.
+    fn is_on(&self, key: &str) -> bool {
+        let Some(defaults) = self.entry(ConfigKind::ProxyDefaults, GLOBAL) else { return false };
+        let value = &defaults.field("Config")[key];
+
+        *value == true || *value == "true"
     }
 
     pub(super) fn set(&mut self, key: &ConfigEntryKey, entry: Option<Box<ConfigEntry>>) {

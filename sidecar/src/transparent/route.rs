@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use lictor_proxy::outbound::{Selected, ServiceCall};
+use lictor_proxy::outbound::{Callee, Selected, ServiceCall};
 use lictor_types::address_table::{EndpointGroup, PodService, Row, RowOptions, ServicePort};
 
 use super::Table;
@@ -92,6 +92,36 @@ pub(super) fn fallback_reason(table: &Table, dialled: SocketAddr, address: Socke
     (options.is_behind_mesh_service || is_mixed()).then_some(lictor_proxy::outbound::FallbackLog::MIXED_SERVICE)
 }
 
+/// Whether the pod at `address` redirects that port to its sidecar, by its own row or by that of the Service at `dialled`.
+pub(super) fn is_redirected(table: &Table, dialled: SocketAddr, address: SocketAddr) -> bool {
+    let pod = table.options(address.ip());
+    if pod.default_service.is_some() {
+        return !pod.unredirected_ports.contains(&address.port());
+    }
+
+    table.options(dialled.ip()).redirected_ports.contains(&dialled.port())
+}
+
+/// What a connection to `dialled` was meant for, which is not a call of one mesh service.
+pub(super) fn callee(table: &Table, dialled: SocketAddr) -> Callee {
+    let address = dialled.ip();
+
+    match table.row(address) {
+        Some(Ok(Row::Pod(pod))) => {
+            let options = table.options(address);
+            let of_any_port = options.default_service.filter(|_| !options.unredirected_ports.contains(&dialled.port()));
+            pod.service_at(dialled.port())
+                .cloned()
+                .or(of_any_port)
+                .map_or(Callee::Outside, |service| Callee::Service(service.name))
+        }
+        Some(Ok(Row::PlainPod | Row::PlainService)) => Callee::Outside,
+        // A pod that is starting or has gone has no row.
+        None if !table.may_lead_into_mesh(address) => Callee::Outside,
+        _ => Callee::Undetermined,
+    }
+}
+
 fn is_mesh_pod(table: &Table, address: IpAddr) -> bool {
     matches!(table.row(address), Some(Ok(Row::Pod(_))))
 }
@@ -109,6 +139,14 @@ fn preferred<'a>(table: &Table, options: &'a RowOptions, origin: &Origin) -> &'a
     of_node().or_else(of_zone).map_or(&[], Vec::as_slice)
 }
 
+/// The one target port of `port`, if all of its pods redirect that to their sidecars.
+fn direct_port(port: &ServicePort, options: &RowOptions) -> Option<u16> {
+    let target = port.groups.first()?.target_port;
+    let is_uniform = port.groups.iter().all(|group| group.target_port == target);
+
+    (is_uniform && options.redirected_ports.contains(&port.port)).then_some(target)
+}
+
 fn to_service(table: &Table, port: &ServicePort, options: &RowOptions, preferred: &[IpAddr]) -> Route {
     fn target(group: &EndpointGroup) -> Option<(&PodService, Option<u16>)> {
         let service = group.service.as_ref()?;
@@ -121,6 +159,7 @@ fn to_service(table: &Table, port: &ServicePort, options: &RowOptions, preferred
     {
         let mut selected = Selected::default();
         selected.is_all = options.selects_all;
+        selected.direct_port = direct_port(port, options);
         for (group, (of_pods, _)) in port.groups.iter().filter_map(|group| Some((group, target(group)?))) {
             let inbound = |address: &IpAddr| SocketAddr::new(*address, of_pods.inbound_port);
             selected.ready.extend(group.ready.iter().map(inbound));

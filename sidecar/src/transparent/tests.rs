@@ -1,8 +1,10 @@
 //! Tests of transparent mode behind the redirection, over loopback: the test names the dialled address itself.
 
+mod direct;
 mod on_demand;
 mod routing;
 mod services;
+mod vacant;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -357,6 +359,8 @@ async fn permissive_follows_the_entries_and_going_strict_closes_connections() {
         connections: Connections::limited_to(10),
         counters: Arc::clone(&metrics.inbound.counters),
         tasks: tasks.clone(),
+        application: ip(POD).into(),
+        logged: Mutex::default(),
     });
     let allowed = || [port, 1, 2].map(|port| inbound.allows(&policy.borrow(), port));
     let set = |kind, name, mode: &str| set_entry(&policy, kind, name, json!({ "MutualTLSMode": mode }));

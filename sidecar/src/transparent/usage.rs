@@ -25,6 +25,8 @@ pub(super) struct Usage {
     addresses: Mutex<BTreeMap<IpAddr, Use>>,
     /// Notified when [`Usage::followed`] may have changed.
     pub(super) changed: Notify,
+    /// Notified when [`Usage::cluster_ips`] has gained an address.
+    pub(super) added: Notify,
 }
 
 /// Keeps an address in use until it is dropped.
@@ -59,7 +61,15 @@ impl Usage {
         addresses
             .insert(address, Use { last, connections: Arc::clone(&connections), is_cluster_ip, is_repeated: false });
         self.changed.notify_one();
+        if is_cluster_ip {
+            self.added.notify_one();
+        }
         InUse { _connection: connections }
+    }
+
+    /// The ClusterIPs in use, sorted.
+    pub(super) fn cluster_ips(&self) -> Vec<IpAddr> {
+        self.addresses.lock().iter().filter(|(_, used)| used.is_cluster_ip).map(|(address, _)| *address).collect()
     }
 
     /// The addresses to subscribe to. One outside the cluster is worth a subscription from its second connection on.

@@ -6,7 +6,9 @@
 mod arguments;
 mod client;
 mod http;
+mod observe;
 mod servers;
+mod witness;
 mod writer;
 
 use std::{
@@ -35,6 +37,8 @@ const USAGE: &str = "usage: sample api PORT
        sample shop PORT --name NAME [--call URL]...
        sample db PORT
        sample writer PORT --agent http://IP:PORT [--token-env NAME] [--prefix KEY/] [--writers N]
+       sample witness PORT
+       sample observe CALL [--call CALL]...
        sample get URL [--method METHOD] [--data TEXT]
        sample client URL
        sample load URL [--rate PER-SECOND] [--count N] [--reuse REQUESTS-PER-CONNECTION]
@@ -53,6 +57,8 @@ fn run() -> Result<ExitCode, String> {
         "get" => return get(&arguments),
         "client" => client(arguments.subject.parse()?)?,
         "load" => load(&arguments)?,
+        "witness" => witness::run(arguments.listen()?.port())?,
+        "observe" => observe::run(arguments.all("--call").chain([arguments.subject.as_str()])),
         _ => serve(&arguments, server(&arguments)?)?,
     }
     Ok(ExitCode::SUCCESS)

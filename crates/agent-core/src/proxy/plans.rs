@@ -20,7 +20,7 @@ use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
 use lictor_peering::mesh::PeerTarget;
 use lictor_proxy_config::guards::{GuardedPlan, Guards, Traffic, has_short_client_cert};
-use lictor_proxy_config::{InboundPlan, UpstreamPlan};
+use lictor_proxy_config::{InboundPlan, Normalization, UpstreamPlan};
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::discovery_chain::ChainAnswer;
 use lictor_types::query::ServiceQuery;
@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 #[doc(hidden)]
-pub use self::extension::{ExtendedPlan, PlanExtension, defaults_to_round_robin};
+pub use self::extension::{ExtendedPlan, PlanExtension, defaults_to_round_robin, is_inbound_port_only};
 use super::state::{ProxyState, about, of_mesh_entry};
 use super::subscription::{Detail, Subscription, WatchSpec, WatchSpecs};
 use super::watcher::watch_query;
@@ -101,6 +101,7 @@ impl PlanWatcher {
                     let plan = InboundPlan::of(&proxy, &mesh_http, intentions, self.default_allow);
                     let mut plan = GuardedPlan::new(plan, Guards::of(&proxy));
                     plan.has_short_client_cert = has_short_client_cert(&proxy);
+                    plan.retains_unchecked_paths = !Normalization::is_set(&mesh_http);
                     publish(plan);
                 }
                 Ok(None) => {}

@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
+use crate::io::client_hello::{CLIENT_HELLO, HANDSHAKE, extensions, vector};
+
 /// The most bytes that are read, with their record headers. rustls buffers no more.
 pub(super) const BYTES_MAX: usize = 64 * 1024 - 1;
 /// The TLS record of the fatal alert `decode_error`.
 const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
-const HANDSHAKE: u8 = 22;
-const CLIENT_HELLO: u8 = 1;
 const SERVER_NAME: [u8; 2] = [0, 0];
 
 /// A complete ClientHello.
@@ -62,18 +62,9 @@ pub(super) async fn read(io: &mut (impl AsyncRead + Unpin)) -> Result<ClientHell
     }
 }
 
-/// Consumes a vector whose length takes `width` bytes.
-fn vector<'a>(input: &mut &'a [u8], width: usize) -> Option<&'a [u8]> {
-    let length = input.split_off(..width)?.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
-    input.split_off(..length)
-}
-
 /// The name in the body of a ClientHello, which is empty without one. `None` if it is malformed or has several.
 fn server_name(body: &[u8]) -> Option<&[u8]> {
-    // The version and the random bytes; then the session, the cipher suites and the compression methods.
-    let mut rest = body.get(2 + 32..)?;
-    [1, 2, 1].into_iter().try_for_each(|width| vector(&mut rest, width).map(drop))?;
-    let mut extensions = if rest.is_empty() { rest } else { vector(&mut rest, 2)? };
+    let mut extensions = extensions(body)?;
     let mut name = None;
     while let Some(kind) = extensions.split_off(..2) {
         let mut extension = vector(&mut extensions, 2)?;

@@ -290,10 +290,15 @@ impl Pool {
     /// Closes the idle connections without a recent response. Behind one address they may lead to different servers, so
     /// a response on one shows nothing about the others.
     pub(crate) fn close_unverified(&self) {
-        let idle = &mut self.connections.lock().idle;
-        let unverified = idle.partition_point(|(since, _)| since.elapsed() >= VERIFIED_TIME);
+        self.close_idle(VERIFIED_TIME);
+    }
 
-        for (_, http1) in idle.drain(..unverified) {
+    /// Closes the HTTP/1.1 connections that have been idle for `age`.
+    pub(crate) fn close_idle(&self, age: Duration) {
+        let idle = &mut self.connections.lock().idle;
+        let older = idle.partition_point(|(since, _)| since.elapsed() >= age);
+
+        for (_, http1) in idle.drain(..older) {
             http1.link.close();
         }
     }

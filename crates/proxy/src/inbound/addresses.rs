@@ -23,7 +23,12 @@ pub const MESH_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 
 /// Where the application may listen, in the order of the attempts. Never empty. A Unix socket may replace one port.
 #[derive(Clone, Debug)]
-pub struct ApplicationAddresses(Arc<[Target]>, Option<Arc<(u16, Box<Path>)>>);
+pub struct ApplicationAddresses {
+    targets: Arc<[Target]>,
+    socket: Option<Arc<(u16, Box<Path>)>>,
+    /// The pod's address, if its rules turn the source 127.B.C.D into A.B.C.D, where A is the first byte of that address.
+    restoring: Option<Ipv4Addr>,
+}
 
 /// A source address that the proxy cannot use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,11 +56,15 @@ struct Target {
 
 impl From<IpAddr> for ApplicationAddresses {
     fn from(address: IpAddr) -> Self {
-        Self([Target::internal(address, None)].into(), None)
+        Self::new([Target::internal(address, None)].into())
     }
 }
 
 impl ApplicationAddresses {
+    fn new(targets: Arc<[Target]>) -> Self {
+        Self { targets, socket: None, restoring: None }
+    }
+
     /// One address. If it is on loopback, connections come from `source`.
     ///
     /// # Errors
@@ -66,7 +75,7 @@ impl ApplicationAddresses {
         let is_local = address.is_loopback() || address.is_unspecified();
         match address {
             _ if source == Ipv4Addr::LOCALHOST || !is_local => Ok(address.into()),
-            IpAddr::V4(_) => Ok(Self([Target::internal(address, Some(source.into()))].into(), None)),
+            IpAddr::V4(_) => Ok(Self::new([Target::internal(address, Some(source.into()))].into())),
             IpAddr::V6(_) => Err(SourceError),
         }
     }
@@ -80,7 +89,7 @@ impl ApplicationAddresses {
         let from = |source| move |address: &SocketAddr| Target { address: *address, source, is_external: true };
         if source == Ipv4Addr::LOCALHOST {
             let loopback = [loopback_v4, loopback_v6].map(|address| Target::internal(address, None));
-            return Self(loopback.into_iter().chain(v4.iter().chain(&v6).map(from(None))).collect(), None);
+            return Self::new(loopback.into_iter().chain(v4.iter().chain(&v6).map(from(None))).collect());
         }
         let own = v4.first().map_or(MESH_SOURCE.into(), SocketAddr::ip);
         let source = Some(if source.is_unspecified() { own } else { source.into() });
@@ -91,27 +100,71 @@ impl ApplicationAddresses {
         // IPv6 has no second loopback address, and a link-local source cannot reach ::1.
         let global = v6.iter().find(|it| matches!(it, SocketAddr::V6(it) if !it.ip().is_unicast_link_local()));
         targets.extend(global.map(|global| Target::internal(loopback_v6, Some(global.ip()))));
-        Self(targets.into(), None)
+        Self::new(targets.into())
+    }
+
+    /// Declares that the rules of the pod at `pod` restore the addresses of its callers. Without those rules, the
+    /// application would see loopback addresses.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restoring_callers(self, pod: Ipv4Addr) -> Self {
+        Self { restoring: Some(pod), ..self }
+    }
+
+    /// The addresses for the connections of `caller`, if the application can see that as their source.
+    pub(super) fn for_caller(&self, caller: IpAddr) -> Option<Self> {
+        let (pod, stand_in) = self.stand_in(caller)?;
+
+        // The rules apply only to the pod's own address.
+        let with_source = |target: &Target| {
+            if target.address.ip() == pod { Target { source: Some(stand_in), ..*target } } else { *target }
+        };
+        Some(Self { targets: self.targets.iter().map(with_source).collect(), ..self.clone() })
+    }
+
+    /// Connects to exactly `address` of the pod within `limit`, from the address of `caller` if that is possible.
+    ///
+    /// # Errors
+    /// The application does not accept.
+    #[doc(hidden)]
+    pub async fn dial_as(&self, caller: IpAddr, address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
+        let Some((_, stand_in)) = self.stand_in(caller).filter(|(pod, _)| *pod == address.ip()) else {
+            return socket::dial(address, limit).await;
+        };
+
+        let target = Target { address, source: Some(stand_in), is_external: true };
+        Self::new([target].into()).dial(address.port(), Reach::All, limit).await
+    }
+
+    /// The pod's address, and the source that the rules turn into `caller` on connections to it.
+    fn stand_in(&self, caller: IpAddr) -> Option<(IpAddr, IpAddr)> {
+        let (pod, IpAddr::V4(caller)) = (self.restoring?, caller.to_canonical()) else { return None };
+        let [first, second, third, fourth] = caller.octets();
+        let stand_in = Ipv4Addr::new(127, second, third, fourth);
+
+        // The rules leave 127.0.0.1 alone, and the network's own address and its broadcast address cannot be a source.
+        let is_usable = stand_in > Ipv4Addr::LOCALHOST && stand_in < Ipv4Addr::new(127, 255, 255, 255);
+        (first == pod.octets()[0] && caller != pod && is_usable).then_some((pod.into(), stand_in.into()))
     }
 
     /// Whether a connection can reach a socket that is bound to `address`.
     pub fn includes(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        address.is_unspecified() || self.0.iter().any(|target| target.address.ip() == address)
+        address.is_unspecified() || self.targets.iter().any(|target| target.address.ip() == address)
     }
 
     /// Sends the connections for `port` to the Unix socket at `path`, if there is one.
     pub(crate) fn with_socket(self, port: u16, path: Option<&Path>) -> Self {
-        Self(self.0, path.map(|path| Arc::new((port, path.into()))))
+        Self { socket: path.map(|path| Arc::new((port, path.into()))), ..self }
     }
 
     pub(super) fn socket(&self, port: u16) -> Option<&Path> {
-        self.1.as_deref().filter(|(replaced, _)| *replaced == port).map(|(_, path)| &**path)
+        self.socket.as_deref().filter(|(replaced, _)| *replaced == port).map(|(_, path)| &**path)
     }
 
     /// The socket's path, or the first address with `port`, for logs.
     pub(crate) fn first(&self, port: u16) -> String {
-        let address = || SocketAddr::new(self.0[0].address.ip(), port).to_string();
+        let address = || SocketAddr::new(self.targets[0].address.ip(), port).to_string();
         self.socket(port).map_or_else(address, |path| path.display().to_string())
     }
 
@@ -125,7 +178,7 @@ impl ApplicationAddresses {
         }
         let attempts = async {
             let mut first_error = None;
-            for target in self.0.iter().filter(|target| reach == Reach::All || target.is_external) {
+            for target in self.targets.iter().filter(|target| reach == Reach::All || target.is_external) {
                 match target.connect(port).await {
                     Ok(stream) => return Ok(stream),
                     Err(error) => first_error = first_error.or(Some(error)),
@@ -297,11 +350,27 @@ mod tests {
     fn ipv6_loopback_is_dialled_only_from_a_global_address() {
         let attempts = |external: &[&str]| {
             let describe = |it: &Target| format!("{}<{}", it.address.ip(), it.source.unwrap_or(it.address.ip()));
-            of_namespace(external, "127.0.0.6").0.iter().map(describe).collect::<Vec<_>>().join(" ")
+            of_namespace(external, "127.0.0.6").targets.iter().map(describe).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(attempts(&["fd00::7"]), "127.0.0.1<127.0.0.6 fd00::7<fd00::7 ::1<fd00::7");
         assert_eq!(attempts(&["10.1.1.7", "fe80::7"]), "10.1.1.7<127.0.0.6 127.0.0.1<127.0.0.6 fe80::7<fe80::7");
         assert_eq!(attempts(&["::1"]), "127.0.0.1<127.0.0.6");
+    }
+
+    #[test]
+    fn stand_in_is_used_only_where_the_rules_restore_the_caller() {
+        let plain = of_namespace(&["10.1.1.7", "fd00::7"], "0.0.0.0");
+        let restoring = plain.clone().restoring_callers([10, 1, 1, 7].into());
+        let sources = |addresses: &ApplicationAddresses, caller: &str| {
+            let targets = addresses.for_caller(caller.parse().unwrap())?.targets;
+            Some(Vec::from_iter(targets.iter().filter_map(|target| Some(target.source?.to_string()))).join(" "))
+        };
+
+        assert_eq!(sources(&restoring, "10.7.3.9").unwrap(), "127.7.3.9 10.1.1.7 fd00::7");
+        assert_eq!(sources(&plain, "10.7.3.9"), None);
+        for caller in ["10.0.0.1", "10.0.0.0", "10.255.255.255", "10.1.1.7", "192.0.2.9", "127.7.3.9", "fd00::9"] {
+            assert_eq!(sources(&restoring, caller), None, "{caller}");
+        }
     }
 
     #[tokio::test]

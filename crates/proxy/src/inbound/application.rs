@@ -1,11 +1,14 @@
 //! Sends authorized requests to the local application, on pooled connections.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use lictor_proxy_config::Protocol;
 use lictor_runtime::Tasks;
-use tokio::time::timeout;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
 
 use super::addresses::{ApplicationAddresses, Reach};
 use super::failures::InboundCall;
@@ -18,7 +21,13 @@ use crate::http::message::Hop;
 use crate::http::pool::{Connection, Pool};
 use crate::http::response::ResponseBody;
 use crate::http::server::Incoming;
+use crate::io::memory;
 use crate::telemetry::Counters;
+
+/// The most callers with connections of their own to one port. Further ones come from the pod's address.
+const CALLERS_MAX: usize = 512;
+/// How long a new connection waits for its first response before it counts as blocked by an idle one.
+const BLOCKED_AFTER: Duration = Duration::from_millis(100);
 
 /// One port of the local application, with its pooled connections.
 pub(crate) struct Application {
@@ -30,6 +39,8 @@ pub(crate) struct Application {
     names: (Arc<str>, Arc<str>),
     pool: Arc<Pool>,
     pub(super) tasks: Tasks,
+    /// The same port as each caller reaches it, if the application sees its callers' addresses. All of them share this.
+    callers: Arc<Mutex<BTreeMap<IpAddr, Weak<Self>>>>,
 }
 
 impl Application {
@@ -43,7 +54,57 @@ impl Application {
             names: Self::names(inbound.application_name(port)),
             pool: Pool::per_caller(),
             tasks: tasks.clone(),
+            callers: Arc::default(),
         })
+    }
+
+    /// The same port with connections that come from `caller`, or else `self`, whose connections all callers share.
+    pub(super) fn for_caller(self: Arc<Self>, caller: IpAddr) -> Arc<Self> {
+        let Some(addresses) = self.addresses.for_caller(caller) else { return self };
+        let callers = Arc::clone(&self.callers);
+        let mut callers = callers.lock();
+        if let Some(existing) = callers.get(&caller).and_then(Weak::upgrade) {
+            return existing;
+        }
+
+        callers.retain(|_, application| application.strong_count() > 0);
+        if callers.len() >= CALLERS_MAX || memory::was_short() {
+            return self;
+        }
+
+        let own = Arc::new(Self {
+            addresses,
+            external: None,
+            port: self.port,
+            counters: Arc::clone(&self.counters),
+            names: self.names.clone(),
+            pool: Pool::per_caller(),
+            tasks: self.tasks.clone(),
+            callers: Arc::clone(&self.callers),
+        });
+        callers.insert(caller, Arc::downgrade(&own));
+        own
+    }
+
+    /// Closes the idle connections of other callers if a new one in `pool` has had no response after [`BLOCKED_AFTER`].
+    /// A server with one thread accepts no connection while another is open.
+    fn unblock(&self, pool: Arc<Pool>) {
+        if self.callers.lock().is_empty() {
+            return;
+        }
+
+        let callers = Arc::clone(&self.callers);
+        self.tasks.spawn(async move {
+            sleep(BLOCKED_AFTER).await;
+            if !matches!(pool.counts(), [0, (1..)]) {
+                return;
+            }
+
+            let others = Vec::from_iter(callers.lock().values().filter_map(Weak::upgrade));
+            for other in others {
+                other.pool.close_idle(BLOCKED_AFTER);
+            }
+        });
     }
 
     /// Envoy's cluster name and the address, for access logs.
@@ -90,8 +151,14 @@ impl Application {
             }
         });
 
-        let error = match timeout(limit, pool.connect(hop, client, dial, &self.tasks)).await {
-            Ok(Ok(connection)) => return Ok(connection),
+        let connected = timeout(limit, pool.connect(hop, client, dial, &self.tasks)).await;
+        let error = match connected {
+            Ok(Ok(connection)) => {
+                if hop == Hop::Http1 {
+                    self.unblock(pool);
+                }
+                return Ok(connection);
+            }
             Ok(Err(error)) => error,
             Err(_elapsed) => std::io::ErrorKind::TimedOut.into(),
         };

@@ -14,7 +14,7 @@ use lictor_identity::SpiffeId;
 use lictor_types::traffic::CalledPort;
 use tokio::time::Instant;
 
-use super::addresses::Reach;
+use super::addresses::{ApplicationAddresses, Reach};
 use super::application::Application;
 use super::drain::Phase;
 use super::failures::{InboundCall, edge_of};
@@ -143,12 +143,15 @@ impl Inbound {
 
     /// Connects to the application for a TCP connection. Counts and logs a failure.
     async fn connect(&self, call: InboundCall<'_>, port: Port, limit: Duration) -> Option<(Stream, ())> {
+        let own = self.application.for_caller(call.caller.ip());
+        let application = own.as_ref().unwrap_or(&self.application);
+
         let connected = match port {
             Port::Main | Port::Named(_) => match &self.external {
                 Some(external) if port == Port::Main => Box::pin(external.dial(None, limit)).await,
-                _ => self.application.dial(call.port, Reach::All, limit).await.map(Stream::from),
+                _ => application.dial(call.port, Reach::All, limit).await.map(Stream::from),
             },
-            Port::Unnamed(number) => self.connect_unnamed(number, limit).await,
+            Port::Unnamed(number) => self.connect_unnamed(application, number, limit).await,
             Port::Refused(number) => {
                 count(&self.counters.denied);
                 tracing::info!(service = %self.service, caller = %call.caller, port = number,
@@ -169,8 +172,13 @@ impl Inbound {
     }
 
     /// Connects to a port that no Service names. A listener on loopback is private to the pod until one does.
-    async fn connect_unnamed(&self, port: u16, limit: Duration) -> io::Result<Stream> {
-        match self.application.dial(port, Reach::External, limit).await {
+    async fn connect_unnamed(
+        &self,
+        application: &ApplicationAddresses,
+        port: u16,
+        limit: Duration,
+    ) -> io::Result<Stream> {
+        match application.dial(port, Reach::External, limit).await {
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
             connected => return connected.map(Stream::from),
         }
@@ -179,7 +187,7 @@ impl Inbound {
         if !self.ports.is_published_soon(port).await {
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, UNNAMED_PORT_CLOSED));
         }
-        self.application.dial(port, Reach::All, limit).await.map(Stream::from)
+        application.dial(port, Reach::All, limit).await.map(Stream::from)
     }
 
     pub(super) fn report_unreachable(&self, call: InboundCall<'_>, port: Port, error: &io::Error) {
@@ -313,7 +321,7 @@ impl Inbound {
         let _connection = Arc::clone(&edge).open_http();
 
         let handler = Authorizer::new(
-            self.application_at(port, &rules, shared),
+            self.application_at(port, &rules, shared).for_caller(caller.ip()),
             port,
             self.intentions.clone(),
             self.drain.clone(),

@@ -43,6 +43,9 @@ fn first_permission<'a>(
 ) -> Result<Option<&'a IntentionPermission>, String> {
     if !permissions.is_empty() {
         message::restrict(head, &[]).map_err(|failure| failure.to_string())?;
+    } else if normalization == Normalization::default() {
+        // The proxy does not examine the path.
+        return Ok(None);
     }
     if normalize::request(head, normalization).map_err(|failure| failure.to_string())? == Verdict::Redirect {
         return Err(format!("the path has escaped slashes, so it is redirected to {}", head.uri));

@@ -2,6 +2,7 @@
 //!
 //! Invariants
 //! - A port that is known to be closed fails the handshake, the last step after which callers try another instance.
+//! - At one of the application's ports, a caller reaches only that port. The network may admit it at no other.
 //! - A handshake times out, and a stalled one delays others only briefly.
 
 use std::io;
@@ -154,7 +155,11 @@ impl Inbound {
         rules: &Rules,
         shared: &Listener,
     ) -> io::Result<Option<Accepted>> {
+        let dialled_port = opening.dialled_port();
         let start = opening.hello().await?;
+        if let Some(dialled) = dialled_port {
+            self.check_direct(&start.client_hello(), dialled)?;
+        }
 
         // The SNI names a peered cluster, whose roots then verify the caller.
         let cluster =
@@ -213,6 +218,20 @@ impl Inbound {
         };
 
         Ok(Some(Accepted { stream, own, peer, cluster, port, is_tap }))
+    }
+
+    /// Checks a handshake at the application's port `dialled`.
+    fn check_direct(&self, hello: &ClientHello<'_>, dialled: u16) -> io::Result<()> {
+        let is_from_peer = hello.server_name().and_then(ExportedName::parse).is_some();
+        if is_from_peer || is_offered(hello, tap::ALPN) {
+            return Err(io::Error::other("taps and peered clusters must dial the inbound port"));
+        }
+
+        let named = hello.alpn().and_then(|mut offered| offered.find_map(named_port)).unwrap_or(self.main_port);
+        if named != dialled {
+            return Err(io::Error::other(format!("the caller has dialled port {dialled} for a call to port {named}")));
+        }
+        Ok(())
     }
 
     pub(super) async fn classify(&self, number: u16, rules: &Rules) -> Port {

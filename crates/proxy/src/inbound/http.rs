@@ -145,7 +145,7 @@ impl Authorizer {
             head.extensions.remove::<Original>();
         }
 
-        if normalize::request(head, settings.normalization)? == Verdict::Redirect {
+        if rules.normalizes(self.port) && normalize::request(head, settings.normalization)? == Verdict::Redirect {
             // gRPC clients do not follow redirects, and `//` would redirect to another host.
             if message::is_grpc(&head.headers) || head.uri.path().starts_with("//") {
                 return Err(Failure::BadRequest("the path has escaped slashes"));

@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::guard::{CompileGuard, Guarding};
+use super::normalize;
 use crate::head::Head;
 use crate::http::exchange::Reauthorize;
 use crate::http::failure::Failure;
@@ -55,6 +56,8 @@ pub(crate) struct Rules {
     pub(crate) guarding: Guarding,
     /// Whether `x-forwarded-client-cert` omits the certificates.
     pub(crate) has_short_client_cert: bool,
+    /// Whether a path is normalized only where a permission or a guard examines it.
+    retains_unchecked_paths: bool,
     pub(crate) exposed: Vec<ExposedPath>,
     pub(crate) metrics_address: String,
     pub(crate) access_log: Option<Arc<AccessLog>>,
@@ -148,6 +151,7 @@ impl Rules {
             default,
             guarding: Guarding::None,
             has_short_client_cert: false,
+            retains_unchecked_paths: false,
             providers: None,
             peers: None,
             trust: None,
@@ -185,6 +189,11 @@ impl Rules {
                 Err(format!("intention {intention} has L7 permissions, but this connection is carried as TCP"))
             }
         }
+    }
+
+    /// Whether the paths of requests at `port` are normalized. A signature may cover the path as it was sent.
+    pub(crate) fn normalizes(&self, port: CalledPort) -> bool {
+        !self.retains_unchecked_paths || self.needs_http(port)
     }
 
     /// Whether requests must pass [`Self::authenticate`].
@@ -258,7 +267,9 @@ impl Reauthorize for Rules {
     fn allows(&self, caller: &SpiffeId, port: CalledPort, head: &Head) -> bool {
         let allows = |rules: &Self, caller| {
             // Like a TCP connection, another protocol passes only while no rule needs HTTP.
-            let escapes_rules = rules.needs_http(port) && message::is_other_upgrade(head);
+            // So does a request whose path was not normalized, because no rule examined it when it began.
+            let escapes_rules = rules.needs_http(port)
+                && (message::is_other_upgrade(head) || !normalize::is_normal(head, rules.settings.normalization));
             !matches!(rules.guarding, Guarding::Denied(_))
                 && !escapes_rules
                 && rules.authorize_request(caller, port, head).is_some()

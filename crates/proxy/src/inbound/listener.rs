@@ -22,6 +22,7 @@ use tokio::sync::watch;
 
 use super::addresses::ApplicationAddresses;
 use super::application::Application;
+use super::direct::Entrance;
 use super::drain::{Drain, Phase};
 use super::intention::{Intentions, Rules};
 use super::mesh_ports::MeshPorts;
@@ -154,7 +155,7 @@ impl Inbound {
 
     /// Accepts until the drain reaches [`Phase::Refusing`], then closes the listener. Open connections continue.
     pub fn serve(self, listener: TcpListener) -> Boxed<'static, ()> {
-        Box::pin(self.accept(listener))
+        Entrance::new(self).serve(listener)
     }
 
     /// Runs the listeners of the service's exposed paths on `host` until cancelled. With `metrics`, it also serves
@@ -173,10 +174,9 @@ impl Inbound {
         Box::pin(exposed::run(self, host, metrics, checks))
     }
 
-    async fn accept(self, listener: TcpListener) {
+    pub(super) async fn accept(self, listener: TcpListener, shared: Arc<Listener>) {
         let mut refusing = std::pin::pin!(self.drain.reached(Phase::Refusing));
         let mut restarting = std::pin::pin!(self.counters.wind_down.reached(Stage::NotAdmitting));
-        let shared = Arc::new(self.listener());
         let unauthenticated = Connections::limited_to(MAX_UNAUTHENTICATED);
         let mut failures = AcceptFailures::new(format!("a connection for {}", self.service));
 

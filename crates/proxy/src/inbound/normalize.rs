@@ -34,6 +34,11 @@ pub(super) fn request(head: &mut Head, settings: Normalization) -> Result<Verdic
     Ok(verdict)
 }
 
+/// Whether normalization would leave the path of `head` as it is.
+pub(super) fn is_normal(head: &Head, settings: Normalization) -> bool {
+    path(head.uri.path(), settings).is_ok_and(|(normalized, _)| normalized == head.uri.path())
+}
+
 /// Normalizes the path of a request to a gateway. Escaped slashes stay, unless a backend that decodes them would leave
 /// the path that was routed.
 pub(crate) fn at_gateway(head: &mut Head) -> Result<(), Failure> {

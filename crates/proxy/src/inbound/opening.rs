@@ -11,6 +11,8 @@ use crate::io::stream::ReadAhead;
 /// A connection whose ClientHello may have been read already, by a listener that serves several services.
 pub(crate) enum Opening {
     Unread(TcpStream),
+    /// The caller has dialled this port of the application, and the pod's rules have redirected it.
+    Redirected(TcpStream, u16),
     Read(Box<StartHandshake<ReadAhead>>),
 }
 
@@ -21,10 +23,21 @@ impl Opening {
         Self::Unread(stream)
     }
 
+    /// As [`Self::new`], for a connection to the application's port `dialled`.
+    pub(super) fn redirected(stream: TcpStream, dialled: u16) -> Self {
+        socket::reset_on_drop(&stream);
+        Self::Redirected(stream, dialled)
+    }
+
+    /// The application's port that the caller has dialled, if it has not dialled the inbound port.
+    pub(super) fn dialled_port(&self) -> Option<u16> {
+        if let Self::Redirected(_, dialled) = self { Some(*dialled) } else { None }
+    }
+
     /// Waits until the peer has sent something.
     pub(super) async fn readable(&self) -> io::Result<()> {
         match self {
-            Self::Unread(stream) => stream.readable().await,
+            Self::Unread(stream) | Self::Redirected(stream, _) => stream.readable().await,
             Self::Read(_) => Ok(()),
         }
     }
@@ -32,7 +45,7 @@ impl Opening {
     /// Reads the ClientHello.
     pub(crate) async fn hello(self) -> io::Result<StartHandshake<ReadAhead>> {
         match self {
-            Self::Unread(stream) => {
+            Self::Unread(stream) | Self::Redirected(stream, _) => {
                 socket::prepare(&stream)?;
                 LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAhead::from(stream)).await
             }

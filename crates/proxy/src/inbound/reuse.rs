@@ -69,7 +69,7 @@ impl Inbound {
     }
 
     /// Completes when the listener closes.
-    async fn refusing(&self) {
+    pub(super) async fn refusing(&self) {
         tokio::select! {
             () = self.drain.reached(Phase::Refusing) => {}
             () = self.counters.wind_down.reached(Stage::NotAdmitting) => {}

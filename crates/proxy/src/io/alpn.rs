@@ -6,8 +6,11 @@
 //! - An HTTP/1.1 caller also offers its port's protocol with the suffix `+http`. A service's proxy selects that one to
 //!   report that it reads the requests, so that the application's idle timeout does not close the connection.
 //! - A TCP caller also offers `lictor-tcp+reuse`, or its port's protocol with that suffix, for [frames](super::frames).
+//! - A caller that dials the application's own port also offers `lictor-inbound/<number>`, with the inbound port that it
+//!   replaces. No proxy selects that one.
 
 const PROTOCOL_PREFIX: &str = "lictor-port/";
+const INBOUND_PREFIX: &str = "lictor-inbound/";
 const SCARCE_SUFFIX: &[u8] = b"+scarce";
 const HTTP_SUFFIX: &[u8] = b"+http";
 const MAIN_PORT_PROTOCOL: &[u8] = b"lictor-tcp";
@@ -21,6 +24,16 @@ pub(crate) fn port_protocol(port: u16) -> Vec<u8> {
 /// The port that the ALPN `protocol` names.
 pub(crate) fn named_port(protocol: &[u8]) -> Option<u16> {
     std::str::from_utf8(protocol).ok()?.strip_prefix(PROTOCOL_PREFIX)?.parse().ok()
+}
+
+/// The ALPN protocol that marks a handshake in place of one at `inbound_port`.
+pub(crate) fn inbound_protocol(inbound_port: u16) -> Vec<u8> {
+    format!("{INBOUND_PREFIX}{inbound_port}").into_bytes()
+}
+
+/// The inbound port that the ALPN `protocol` names.
+pub(crate) fn replaced_inbound_port(protocol: &[u8]) -> Option<u16> {
+    std::str::from_utf8(protocol).ok()?.strip_prefix(INBOUND_PREFIX)?.parse().ok()
 }
 
 /// The variant of `protocol` for a service whose connections are scarce.

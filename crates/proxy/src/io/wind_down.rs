@@ -38,6 +38,11 @@ impl Default for WindDown {
 }
 
 impl WindDown {
+    /// Completes once no new connection is admitted.
+    pub async fn until_not_admitting(&self) {
+        self.reached(Stage::NotAdmitting).await;
+    }
+
     /// Makes each further HTTP/1 response the last of its connection.
     pub fn announce_close(&self) {
         self.announces_close.store(true, Ordering::Relaxed);

@@ -16,6 +16,7 @@ use super::balance::TargetId;
 use super::catalog::Catalog;
 use super::dialer::Dialer;
 use super::fallback_log::FallbackLog;
+use super::port_choice::DirectPort;
 use super::transport::{AddressFacts, Transport};
 use crate::io::socket;
 use crate::io::stream::Stream;
@@ -37,8 +38,7 @@ pub(super) struct Access {
 /// What is at an endpoint's address.
 #[derive(PartialEq, Eq)]
 pub(super) enum Way {
-    /// A sidecar of this service, with the application's port unless it is the main one.
-    Mesh(TargetId, Option<u16>),
+    Mesh(MeshAccess),
     /// An application, unless the catalog lists a sidecar in front of it.
     Plain {
         /// Whether other endpoints of its backend are in the mesh.
@@ -46,6 +46,15 @@ pub(super) enum Way {
     },
     /// The host of an ExternalName.
     External,
+}
+
+/// The sidecar in front of an endpoint.
+#[derive(PartialEq, Eq)]
+pub(super) struct MeshAccess {
+    pub(super) id: TargetId,
+    /// The application's port, unless it is the main one.
+    pub(super) named: Option<u16>,
+    pub(super) direct: Option<DirectPort>,
 }
 
 /// What decides whether a connection may leave the mesh.
@@ -63,7 +72,7 @@ impl Access {
 
     /// The identity of the endpoints, if they are listed as in the mesh.
     pub(super) fn mesh_id(&self) -> Option<&TargetId> {
-        if let Way::Mesh(id, _) = &self.way { Some(id) } else { None }
+        if let Way::Mesh(mesh) = &self.way { Some(&mesh.id) } else { None }
     }
 
     /// The metrics of that identity.
@@ -86,7 +95,7 @@ impl Access {
         limit: Duration,
     ) -> io::Result<Stream> {
         let socket = match &self.way {
-            Way::Mesh(id, port) => return self.dial_mesh(dialer, address, (id, *port), alpn, limit).await,
+            Way::Mesh(mesh) => return self.dial_mesh(dialer, address, mesh, alpn, limit).await,
             Way::Plain { is_mixed } => {
                 let address: SocketAddr = address.parse().map_err(io::Error::other)?;
                 let registered = Some(self.egress.catalog.at(address.ip(), false).await);
@@ -94,9 +103,11 @@ impl Access {
                 let evidence = match facts.transport(address.port()) {
                     Transport::Mesh(pod, service) => {
                         let inbound = SocketAddr::new(pod, service.inbound_port).to_string();
-                        let port = Some(address.port()).filter(|port| *port != service.port);
+                        let named = Some(address.port()).filter(|port| *port != service.port);
                         let id = self.egress.identity_of(service.name.as_str());
-                        return self.dial_mesh(dialer, &inbound, (&id, port), alpn, limit).await;
+                        // Only a current row says whether the pod redirects the port.
+                        let mesh = MeshAccess { id, named, direct: None };
+                        return self.dial_mesh(dialer, &inbound, &mesh, alpn, limit).await;
                     }
                     Transport::Plain(evidence) => evidence,
                     // A current row lists no port of a mesh pod as plain.
@@ -123,13 +134,13 @@ impl Access {
         &self,
         dialer: &Dialer,
         inbound: &str,
-        (id, port): (&TargetId, Option<u16>),
+        MeshAccess { id, named, direct }: &MeshAccess,
         alpn: Option<&'static [u8]>,
         limit: Duration,
     ) -> io::Result<Stream> {
         // The sidecar sees no HTTP inside the application's TLS.
-        let hello = dialer.hello_to(id, port, alpn.filter(|_| self.tls.is_none())).map_err(io::Error::other)?;
-        let stream = dialer.dial(inbound, hello, limit).await?;
+        let hello = dialer.hello_to(id, *named, alpn.filter(|_| self.tls.is_none())).map_err(io::Error::other)?;
+        let stream = dialer.dial(inbound, hello.or_at(*direct), limit).await?;
         match &self.tls {
             Some(tls) => tls.inside(stream, alpn).await,
             None => Ok(stream),

@@ -28,13 +28,15 @@ use std::time::Duration;
 use lictor_peering::mesh::{PeerTarget, target_key};
 use lictor_proxy_config::{self as plan, Balancing, OutlierDetection};
 use lictor_runtime::Rng;
+use lictor_types::direct_ports::DirectPorts;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::access::Access;
+use super::access::{Access, Way};
 use super::affinity::Affinity;
 use super::hash;
 use super::limits::Limiter;
+use super::port_choice::DirectPort;
 use crate::http::pool::{APPLICATION_IDLE, MESH_IDLE, Pool};
 use crate::telemetry::EdgeMetrics;
 use outlier::Outlier;
@@ -61,6 +63,16 @@ pub struct Endpoint {
     port_pools: Mutex<Vec<(u16, Arc<Pool>)>>,
     /// Cleared when a handshake has failed for that offer.
     is_offered_reuse: AtomicBool,
+    direct: Mutex<Direct>,
+}
+
+/// Where an instance accepts mTLS besides its address.
+#[derive(Default)]
+struct Direct {
+    ports: Option<DirectPorts>,
+    is_advertised: bool,
+    /// The port of the last connection that succeeded, unless it was the main port.
+    admitted: Option<u16>,
 }
 
 #[derive(Default)]
@@ -200,6 +212,7 @@ impl Endpoint {
             pool: OnceLock::new(),
             port_pools: Mutex::default(),
             is_offered_reuse: AtomicBool::new(true),
+            direct: Mutex::default(),
         }
     }
 
@@ -242,6 +255,39 @@ impl Endpoint {
         let pool = Pool::new(APPLICATION_IDLE);
         pools.push((port, Arc::clone(&pool)));
         pool
+    }
+
+    /// The application's port at which it accepts mTLS for a call to `port`, or else to the main port.
+    pub(super) fn direct_port(&self, port: Option<u16>) -> Option<DirectPort> {
+        let direct = self.direct.lock();
+        let number = direct.ports.as_ref()?.for_call(port)?;
+
+        Some(DirectPort { number, is_advertised: direct.is_advertised })
+    }
+
+    pub(super) fn set_direct_ports(&self, ports: Option<&DirectPorts>, is_advertised: bool) {
+        let mut direct = self.direct.lock();
+        direct.ports = ports.cloned();
+        direct.is_advertised = is_advertised;
+    }
+
+    /// Records that the network has admitted a connection for `port`, or else for the main port.
+    pub(super) fn admitted_at(&self, port: Option<u16>) {
+        self.direct.lock().admitted = port;
+    }
+
+    /// The port that a probe names, and the one that it may dial. A NetworkPolicy may block the main port alone, which
+    /// must not make the instance look lost.
+    pub(super) fn probed_ports(&self) -> (Option<u16>, Option<DirectPort>) {
+        let (port, direct) = match self.access.as_ref().map(|access| &access.way) {
+            Some(Way::Mesh(ports)) => (ports.named, ports.direct),
+            _ => {
+                let admitted = self.direct.lock().admitted;
+                (admitted, self.direct_port(admitted))
+            }
+        };
+
+        (port.filter(|_| direct.is_some()), direct)
     }
 
     pub(super) fn is_offered_reuse(&self) -> bool {

@@ -119,9 +119,11 @@ impl<'a> Connector<'a> {
             let dial = self.dial(target, Arc::clone(&endpoint), alpn, backend.connect_timeout)?;
             let establishing = async { establish(Arc::clone(&endpoint), dial).await };
             let established = dials::queued(endpoint.address(), backend.connect_timeout, establishing).await;
-            if established.as_ref().is_err_and(probe::is_silence) {
+            if established.is_ok() {
+                endpoint.admitted_at(self.port);
+            } else if established.as_ref().is_err_and(probe::is_silence) {
                 probe(&endpoint, Silence::Lost);
-            } else if established.is_err() && endpoint.is_unheard() {
+            } else if endpoint.is_unheard() {
                 // No check will take it out, so a probe must.
                 probe(&endpoint, Silence::Slow);
             }
@@ -177,7 +179,7 @@ impl<'a> Connector<'a> {
         if self.may_reuse && endpoint.is_offered_reuse() && dialer.is_in_own_datacenter(&target.id) {
             return dialer.reuse_or_dial(&target.id, endpoint, self.port, limit);
         }
-        let hello = dialer.hello_to(&target.id, self.port, alpn)?;
+        let hello = dialer.hello_to(&target.id, self.port, alpn)?.or_at(endpoint.direct_port(self.port));
         Ok(Box::pin(async move { dialer.dial(endpoint.address(), hello, limit).await }))
     }
 

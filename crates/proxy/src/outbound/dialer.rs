@@ -1,4 +1,4 @@
-//! Admits the application's connections, and originates mTLS to upstream instances.
+//! Admits the application's connections, relays them to upstream instances, and reports those that fail.
 //!
 //! Invariants
 //! - No application data is sent before the peer has authenticated as the expected service.
@@ -9,36 +9,27 @@
 use std::fmt::Display;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicU64;
 
-use lictor_identity::tls::peering::PeerTrust;
-use lictor_identity::{Credential, Credentials, PeerError, SpiffeId, Tls, mesh_server_name, peer_spiffe_id};
+use lictor_identity::{Credentials, PeerError, SpiffeId, Tls, peer_spiffe_id};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Resolver, Rng, Tasks};
 use lictor_types::traffic::{Direction, Edge};
 use lictor_types::{Locality, ServiceName};
-use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
-use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsConnector, TlsStream};
 
-use super::balance::TargetId;
-use super::dials;
-use super::hedge::{Attempt, TRY_LIMIT};
+use super::port_choice::PortChoice;
 use super::rejections::{Rejections, Symptom};
 use crate::head::Head;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::message;
-use crate::http::message::Hop;
-use crate::io::alpn::{http_port_protocol, is_reuse, port_protocol, reuse_protocol, scarce_protocol};
 use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::copy::{End, Turn};
-use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
+use crate::io::stream::Stream;
 use crate::io::{memory, socket};
 use crate::settings::ProxyDeps;
 use crate::telemetry::metrics::{Counters, Metrics, count};
@@ -85,26 +76,6 @@ pub enum ConnectError {
     },
 }
 
-/// An instance responded, and did not take a call for a port other than its main one. Its other ports may work.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum PortRefusal {
-    #[error("{0} is not a mesh port of the instance; only transparent pods serve every port")]
-    NotAgreed(u16),
-    #[error("the instance reset the handshake for port {0}; check that the application listens on it")]
-    Reset(u16),
-}
-
-impl From<PortRefusal> for io::Error {
-    fn from(refusal: PortRefusal) -> Self {
-        Self::other(refusal)
-    }
-}
-
-/// Whether `error` is a [`PortRefusal`].
-pub(crate) fn is_port_refusal(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|source| source.is::<PortRefusal>())
-}
-
 /// What all outbound connections share.
 #[derive(Clone)]
 pub struct Dialer {
@@ -125,6 +96,10 @@ pub struct Dialer {
     /// Owns the tasks of connections.
     pub tasks: Tasks,
     pub(crate) rejections: Arc<Rejections>,
+    /// The address of the proxy's own pod, whose rules do not redirect what the proxy dials.
+    #[doc(hidden)]
+    pub own_address: Option<IpAddr>,
+    pub(crate) ports: Arc<PortChoice>,
 }
 
 /// The far end of an outbound connection.
@@ -136,20 +111,16 @@ pub enum Remote {
     Plain(TcpStream),
 }
 
-/// The client side of one mTLS handshake.
-pub(crate) struct Hello {
-    config: Arc<ClientConfig>,
-    name: ServerName<'static>,
-    /// The port that the instance must agree to deliver to, instead of its main one.
-    port: Option<u16>,
-    own: Arc<Credential>,
-}
-
-impl Hello {
-    pub(super) fn offering_reuse(mut self) -> Self {
-        Arc::make_mut(&mut self.config).alpn_protocols.insert(0, reuse_protocol(self.port));
-        self
-    }
+/// What is at an address that the application has dialled, for the metrics of a connection that fails.
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum Callee {
+    /// A pod of this mesh service.
+    Service(ServiceName),
+    /// Something in the cluster that may have a sidecar. No edge counts the failure, because it would claim plain text.
+    Undetermined,
+    /// Something outside the mesh.
+    Outside,
 }
 
 impl Dialer {
@@ -166,7 +137,15 @@ impl Dialer {
             counters: Arc::clone(&metrics.outbound.counters),
             tasks,
             rejections: Arc::default(),
+            own_address: None,
+            ports: Arc::default(),
         }
+    }
+
+    /// Applies `inbound_port_only` of `proxy-defaults` to this dialer and its clones.
+    #[doc(hidden)]
+    pub fn set_inbound_port_only(&self, is_set: bool) {
+        self.ports.set_inbound_only(is_set);
     }
 
     /// Makes the log name the intention behind a rejected call. `default_allow` returns the current default policy.
@@ -203,6 +182,18 @@ impl Dialer {
         dialled: SocketAddr,
         connect: Boxed<'a, Result<Remote, ConnectError>>,
     ) -> Boxed<'a, ()> {
+        self.proxy_to(application, (caller, dialled), connect, &|| Callee::Outside)
+    }
+
+    /// As [`Self::proxy`]. If `connect` fails, `callee` determines the edge that counts the failure.
+    #[doc(hidden)]
+    pub fn proxy_to<'a>(
+        &'a self,
+        application: TcpStream,
+        (caller, dialled): (SocketAddr, SocketAddr),
+        connect: Boxed<'a, Result<Remote, ConnectError>>,
+        callee: &'a (dyn Fn() -> Callee + Sync),
+    ) -> Boxed<'a, ()> {
         Box::pin(async move {
             let Some(_permit) = self.admit(&application, None) else { return };
             let connected = tokio::select! {
@@ -213,7 +204,13 @@ impl Dialer {
             let (mut remote, counter) = match connected {
                 Ok(Remote::Mesh(stream)) => (stream, &self.counters.carried),
                 Ok(Remote::Plain(stream)) => (stream.into(), &self.counters.plaintext),
-                Err(error) => return self.report(caller, None, Some(dialled), &error),
+                Err(error) => {
+                    return match callee() {
+                        Callee::Service(service) => self.report(caller, Some(&service), Some(dialled), &error),
+                        Callee::Undetermined => self.report_without_edge(caller, None, Some(dialled), &error),
+                        Callee::Outside => self.report(caller, None, Some(dialled), &error),
+                    };
+                }
             };
             count(counter);
             let edge = match peer_spiffe_id(remote.peer_certificates()) {
@@ -288,14 +285,28 @@ impl Dialer {
         dialled: Option<SocketAddr>,
         error: &ConnectError,
     ) {
-        let (counter, rejection) = match error {
+        self.reject(service, dialled, self.outcome(error).1);
+        self.report_without_edge(caller, service, dialled, error);
+    }
+
+    fn outcome(&self, error: &ConnectError) -> (&AtomicU64, Rejection) {
+        match error {
             ConnectError::NoCertificate => (&self.counters.closed, Rejection::Closed),
             ConnectError::Overflow => (&self.counters.full, Rejection::Full),
             ConnectError::Refused(_) | ConnectError::NoRoute(_) => (&self.counters.denied, Rejection::Denied),
             _ => (&self.counters.unreachable, Rejection::Unreachable),
-        };
-        count(counter);
-        self.reject(service, dialled, rejection);
+        }
+    }
+
+    fn report_without_edge(
+        &self,
+        caller: SocketAddr,
+        service: Option<&ServiceName>,
+        dialled: Option<SocketAddr>,
+        error: &ConnectError,
+    ) {
+        count(self.outcome(error).0);
+
         let cause = match error {
             ConnectError::NoInstance | ConnectError::Missing(_) | ConnectError::NoRoute(_) => FailureCause::NoEndpoint,
             ConnectError::Unreachable { .. } => FailureCause::Unreachable,
@@ -333,115 +344,5 @@ impl Dialer {
     ) {
         let (address, port) = (dialled.map(|it| it.ip()), dialled.map_or(0, |it| it.port()));
         self.counters.failures.record(service.map_or("", ServiceName::as_str), address, port, cause, error);
-    }
-
-    /// One mTLS attempt. With `port`, the instance must agree to deliver to that port instead of its main one.
-    pub fn handshake<'a>(
-        &'a self,
-        address: &'a str,
-        expected: &'a SpiffeId,
-        port: Option<u16>,
-    ) -> Boxed<'a, Attempt<Stream>> {
-        Box::pin(async move {
-            let SpiffeId::Service { service, datacenter, .. } = expected else { return Err(ConnectError::NoInstance) };
-            let (service, datacenter) = (service.to_string(), datacenter.to_string());
-            let hello = self.hello_to(&TargetId { service, datacenter, ..TargetId::default() }, port, None)?;
-            Ok(dials::queued(address, TRY_LIMIT, self.dial(address, hello, TRY_LIMIT)).await)
-        })
-    }
-
-    /// Prepares a handshake with an instance of `target`. Offers `port` by ALPN if there is one, else `alpn`.
-    pub(crate) fn hello_to(
-        &self,
-        target: &TargetId,
-        port: Option<u16>,
-        alpn: Option<&[u8]>,
-    ) -> Result<Hello, ConnectError> {
-        let credential = self.credentials.current().ok_or(ConnectError::NoCertificate)?;
-        // The trust domain may have changed since startup.
-        let expected = SpiffeId::service(credential.id().trust_domain(), &target.datacenter, &target.service);
-        let expected = expected.map_err(PeerError::Identity)?;
-        let config = match &target.peer {
-            None => self.tls.mesh_client(&credential, &expected),
-            Some(_) if port.is_some() => {
-                return Err(ConnectError::Refused("only a service's main port crosses a peering"));
-            }
-            Some(peer) => {
-                let trust =
-                    PeerTrust::new(&peer.bundle.trust_domain, &peer.bundle.roots, peer.bundle.tls12_suites.as_deref());
-                let trust = trust.map_err(|_| ConnectError::Refused("the peer has no valid trust bundle"))?;
-                self.tls.client_for_peer(&credential, trust, &peer.identities)
-            }
-        };
-        let mut config = config.map_err(PeerError::Untrusted)?;
-        if let Some(protocol) = port.map(port_protocol).or_else(|| alpn.map(<[u8]>::to_vec)) {
-            let scarce = (alpn == Some(Hop::Http2.alpn())).then(|| scarce_protocol(&protocol));
-            let http_port = port.filter(|_| alpn == Some(Hop::Http1.alpn())).map(http_port_protocol);
-            Arc::make_mut(&mut config).alpn_protocols =
-                std::iter::once(protocol).chain(scarce).chain(http_port).collect();
-        }
-        let name = ServerName::try_from(target.sni.clone()).or_else(|_| mesh_server_name(&expected))?;
-        Ok(Hello { config, name, port, own: credential })
-    }
-
-    /// Succeeds if `address` responds to a ClientHello. Abandons the handshake.
-    pub(crate) async fn probe(&self, address: &str, hello: Hello, limit: Duration) -> io::Result<()> {
-        let mut record = Vec::new();
-        rustls::ClientConnection::new(hello.config, hello.name).map_err(io::Error::other)?.write_tls(&mut record)?;
-        let mut socket = self.send_hello(address, &record, limit).await?;
-
-        // Closing with unread bytes would be a reset, which the peer logs.
-        if socket.shutdown().await.is_ok() {
-            // It has responded, even if it resets the connection now.
-            let _either = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
-        }
-        Ok(())
-    }
-
-    /// Connects to `address`, sends a ClientHello, and waits for the first byte of the response. The kernel of a frozen
-    /// instance still accepts connections, as does a load balancer, and until that byte the hello can go to another.
-    pub(super) async fn send_hello(&self, address: &str, hello: &[u8], limit: Duration) -> io::Result<TcpStream> {
-        let attempt = |address| async move {
-            let mut socket = socket::dial(address, limit).await?;
-            socket.write_all(hello).await?;
-
-            if socket.peek(&mut [0]).await? == 0 {
-                let cause = "it closed the connection before the handshake";
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, cause));
-            }
-            Ok(socket)
-        };
-        socket::first_of(&self.resolver.resolve(address).await?, attempt).await
-    }
-
-    /// Connects to `address` within `limit`, and performs the handshake. Of a name's addresses, the first to complete
-    /// it is used.
-    pub(crate) async fn dial(&self, address: &str, hello: Hello, limit: Duration) -> io::Result<Stream> {
-        let addresses = self.resolver.resolve(address).await?;
-        socket::first_of(&addresses, |address| self.dial_one(address, &hello, limit)).await
-    }
-
-    async fn dial_one(&self, address: SocketAddr, hello: &Hello, limit: Duration) -> io::Result<Stream> {
-        let socket = ReadAhead::from(socket::dial(address, limit).await?);
-        let limit_buffer = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(TLS_BUFFER));
-        let connector = TlsConnector::from(Arc::clone(&hello.config));
-        let stream = connector.connect_with(hello.name.clone(), socket, limit_buffer).await;
-        self.counters.count_handshake(stream.as_ref().ok().map(|stream| &***stream.get_ref().1));
-
-        let is_reset =
-            |error: &io::Error| matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof);
-        match (stream, hello.port) {
-            (Ok(stream), Some(port)) if stream.get_ref().1.alpn_protocol().is_none() => {
-                Err(PortRefusal::NotAgreed(port).into())
-            }
-            (Err(error), Some(port)) if is_reset(&error) => Err(PortRefusal::Reset(port).into()),
-            (stream, _) => {
-                let mut stream = Stream::from(TlsStream::Client(stream?));
-                if stream.alpn_protocol().is_some_and(is_reuse) {
-                    stream.start_frames(&hello.own, self.tls.clock().now());
-                }
-                Ok(stream)
-            }
-        }
     }
 }

@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::affinity::Affinity;
 use super::balance::{Endpoint, Load};
-use super::dialer::{ConnectError, is_port_refusal};
+use super::dialer::ConnectError;
+use super::handshake::is_port_refusal;
 
 /// How long the attempts in flight get before as many again are started. A handshake takes a few milliseconds.
 pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(200);
@@ -116,7 +117,7 @@ pub(crate) async fn hedge<T, F: Future<Output = Attempt<T>>>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outbound::dialer::PortRefusal;
+    use crate::outbound::handshake::PortRefusal;
 
     /// Races over endpoints that behave as they are named, in order. Returns the winner and the time taken.
     async fn run(endpoints: &[Arc<Endpoint>]) -> (Result<String, String>, Duration) {

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::balance::{Backend, Endpoint, Silence, TargetId};
 use super::dialer::Dialer;
+use super::handshake::Hello;
 use super::hedge::HEDGE_DELAY;
 
 /// Probes in a row. After them, calls try the instance again; by then the catalog usually lists it as unhealthy.
@@ -47,7 +48,7 @@ pub(super) fn renew_unless_responsive(dialer: &Dialer, target: &TargetId, endpoi
     if !endpoint.http_pool(port).begin_verification() {
         return;
     }
-    let Ok(hello) = dialer.hello_to(target, None, None) else { return };
+    let Some(hello) = hello(dialer, target, endpoint) else { return };
 
     let prober = dialer.clone();
     let endpoint = Arc::clone(endpoint);
@@ -59,10 +60,21 @@ pub(super) fn renew_unless_responsive(dialer: &Dialer, target: &TargetId, endpoi
     });
 }
 
+/// `None` while the proxy has no certificate.
+fn hello(dialer: &Dialer, target: &TargetId, endpoint: &Endpoint) -> Option<Hello> {
+    let (port, direct) = endpoint.probed_ports();
+
+    Some(dialer.hello_to(target, port, None).ok()?.or_at(direct))
+}
+
 async fn run(dialer: Dialer, target: TargetId, endpoint: Weak<Endpoint>, limit: Duration) {
     for probes in 1.. {
-        let Some(address) = endpoint.upgrade().map(|it| Arc::clone(it.shared_address())) else { return };
-        let Ok(hello) = dialer.hello_to(&target, None, None) else { break };
+        let Some(silent) = endpoint.upgrade() else { return };
+        let address = Arc::clone(silent.shared_address());
+        let Some(hello) = hello(&dialer, &target, &silent) else { break };
+        // The endpoint may leave the plan while the probe waits.
+        drop(silent);
+
         let began = Instant::now();
         let probed = timeout(limit, dialer.probe(&address, hello, limit)).await;
         let Some(probed_endpoint) = endpoint.upgrade() else { return };

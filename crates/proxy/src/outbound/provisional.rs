@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::{StatusCode, Version};
+use lictor_agent_core::proxy::plans::PlanExtension;
 use lictor_proxy_config::UpstreamPlan;
+use lictor_types::direct_ports::DirectPorts;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -146,7 +148,14 @@ impl Provisional {
         for target in plan.backends.values_mut().flat_map(|backend| &mut backend.targets) {
             target.endpoints = Some(ready.iter().map(endpoint).collect());
         }
-        self.direct.upstream.apply(plan);
+
+        let mut extension = PlanExtension::default();
+        extension.assumes_direct_ports = true;
+        if let Some(port) = selection.lock().direct_port() {
+            let ports = |address: &SocketAddr| (address.to_string(), DirectPorts::new(port, Vec::new()));
+            extension.direct_ports = ready.iter().map(ports).collect();
+        }
+        self.direct.upstream.apply_extended(plan, &extension);
     }
 }
 

@@ -76,7 +76,7 @@ impl Dialer {
         port: Option<u16>,
         limit: Duration,
     ) -> Result<Dial<'a, Stream>, ConnectError> {
-        let hello = self.hello_to(target, port, None)?.offering_reuse();
+        let hello = self.hello_to(target, port, None)?.offering_reuse().or_at(endpoint.direct_port(port));
 
         Ok(Box::pin(async move {
             match self.dial(endpoint.address(), hello, limit).await {

@@ -22,6 +22,9 @@ pub struct Selected {
     /// The instances that get all calls while one of them is healthy, such as those in the caller's zone.
     #[doc(hidden)]
     pub preferred: Vec<SocketAddr>,
+    /// The application's port, if all of them redirect it to their sidecars.
+    #[doc(hidden)]
+    pub direct_port: Option<u16>,
 }
 
 /// The current [`Selected`] instances. An HTTP connection outlives them, so they are looked up again.
@@ -36,6 +39,7 @@ struct SortedSelected {
     unready: Arc<[SocketAddr]>,
     preferred: Arc<[SocketAddr]>,
     is_all: bool,
+    direct_port: Option<u16>,
 }
 
 /// Returns the selected instances if they may have changed since the last call.
@@ -79,10 +83,15 @@ impl Selection {
         Arc::clone(&self.current.ready)
     }
 
+    /// See [`Selected::direct_port`].
+    pub(super) fn direct_port(&self) -> Option<u16> {
+        self.current.direct_port
+    }
+
     /// The instances of `backend` that a call is confined to, and those that it prefers.
     pub(super) fn among(&mut self, backend: Arc<Backend>) -> Destination {
         self.refresh();
-        let SortedSelected { ready, unready, preferred, is_all } = &self.current;
+        let SortedSelected { ready, unready, preferred, is_all, .. } = &self.current;
 
         let within = if *is_all {
             None
@@ -99,12 +108,12 @@ impl Selection {
 }
 
 impl From<Selected> for SortedSelected {
-    fn from(Selected { ready, unready, is_all, preferred }: Selected) -> Self {
+    fn from(Selected { ready, unready, is_all, preferred, direct_port }: Selected) -> Self {
         let sorted = |mut addresses: Vec<SocketAddr>| {
             addresses.sort_unstable();
             Arc::from(addresses)
         };
 
-        Self { ready: sorted(ready), unready: sorted(unready), preferred: sorted(preferred), is_all }
+        Self { ready: sorted(ready), unready: sorted(unready), preferred: sorted(preferred), is_all, direct_port }
     }
 }

@@ -25,6 +25,7 @@ use super::index::Index;
 use super::limits::Limiter;
 use super::retry::RetryBudget;
 use super::route::Route;
+use super::selection::Selected;
 use crate::plans::PlanSource;
 use crate::telemetry::access_log::AccessLog;
 use crate::telemetry::metrics::targets::{ReportTargets, TargetGauges};
@@ -50,6 +51,8 @@ pub(crate) struct CompiledPlan {
     pub(crate) needs_http: bool,
     /// Whether all traffic goes to all instances of the service itself.
     pub(crate) is_direct: bool,
+    /// Whether the servers have listed the instances of every target.
+    is_complete: bool,
     /// Whether TCP connections [reuse](super::reuse) mTLS connections.
     pub(super) reuses_connections: bool,
     /// Its last rule matches every request.
@@ -83,7 +86,8 @@ impl Upstream {
     }
 
     /// Whether the first plan has arrived.
-    pub(crate) fn is_loaded(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_loaded(&self) -> bool {
         self.instances.borrow().is_some()
     }
 
@@ -91,6 +95,23 @@ impl Upstream {
     pub async fn loaded(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.instances.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Whether the plan shows that nothing could serve a call to the `selected` instances, or else to any. A route, a
+    /// failover or a missing result leaves that open.
+    #[doc(hidden)]
+    pub fn is_vacant(&self, selected: Option<&Selected>) -> bool {
+        let plan = self.plan();
+        if !plan.is_complete || !plan.is_direct || self.missing.lock().is_some() {
+            return false;
+        }
+
+        let within = selected.filter(|selected| !selected.is_all).map(|selected| {
+            let mut addresses = [&selected.ready[..], &selected.unready].concat();
+            addresses.sort_unstable();
+            addresses
+        });
+        plan.backends.values().all(|backend| !backend.has_endpoint(within.as_deref()))
     }
 
     /// Waits until there is an instance to call.
@@ -223,6 +244,8 @@ impl CompiledPlan {
     /// Compiles the plan for a service in a datacenter.
     fn of(plan: UpstreamPlan, extension: &PlanExtension, before: &Self, (service, datacenter): (&str, &str)) -> Self {
         let UpstreamPlan { protocol, needs_http, routes, backends: planned, settings, access_log } = plan;
+        let is_complete =
+            planned.values().flat_map(|backend| &backend.targets).all(|target| target.endpoints.is_some());
         let mut backends = BTreeMap::<String, Arc<Backend>>::new();
         // Backends that have a target in common share its endpoints. Each entry is a backend and an offset in it.
         let mut holders = BTreeMap::<TargetId, (Arc<Backend>, usize)>::new();
@@ -241,7 +264,16 @@ impl CompiledPlan {
                 if peer.is_some() && at + 1 < backend.targets.len() {
                     outliers.max_ejection_percent.get_or_insert(100);
                 }
-                Target::of(target, peer, balancing, OutlierPolicy::of(outliers), earlier)
+                let compiled = Target::of(target, peer, balancing, OutlierPolicy::of(outliers), earlier);
+
+                // A target without a result retains its endpoints as they are.
+                if target.endpoints.is_some() {
+                    for endpoint in compiled.endpoints() {
+                        let ports = extension.direct_ports.get(endpoint.address());
+                        endpoint.set_direct_ports(ports, !extension.assumes_direct_ports);
+                    }
+                }
+                compiled
             };
             let compiled = Arc::new(Backend {
                 targets: backend.targets.iter().enumerate().map(target).collect(),
@@ -261,6 +293,7 @@ impl CompiledPlan {
             protocol,
             needs_http,
             is_direct: !needs_http && backends.values().flat_map(|it| &it.targets).all(is_own),
+            is_complete,
             reuses_connections: extension.reuses_connections,
             router: if routes == before.planned_routes {
                 Arc::clone(&before.router)

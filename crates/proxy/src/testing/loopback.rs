@@ -155,6 +155,8 @@ impl Caller {
             counters: Arc::default(),
             tasks: tasks.clone(),
             rejections: Arc::default(),
+            own_address: None,
+            ports: Arc::default(),
         };
         let listener = BoundPort::bind("127.0.0.1:0".parse().unwrap()).unwrap().listen().unwrap();
         let local = listener.local_addr().unwrap();

@@ -79,6 +79,8 @@ impl Mesh {
             counters: Arc::default(),
             tasks: tasks.clone(),
             rejections: Arc::default(),
+            own_address: None,
+            ports: Arc::default(),
         };
         let upstream = Arc::new(Upstream::new("web".parse().unwrap(), spiffe_id("web")));
         tasks.spawn(Outbound::new(Arc::clone(&upstream), dialer.clone()).serve(listener));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use lictor_types::check::SERF_HEALTH;
+use lictor_types::direct_ports::DirectPorts;
 use lictor_types::gateway::KIND_MESH_GATEWAY;
 use lictor_types::service::{ServiceAddress, Weights};
 use lictor_types::{CheckServiceNode, CheckStatus, HealthCheck, Index, Locality, Node, NodeService};
@@ -39,6 +40,8 @@ pub(super) struct Endpoint {
     /// That status, if `serfHealth` is the only critical check. Release 0.3.0 ignores it, and drops the instance.
     #[n(9)]
     status_if_heard: Option<CheckStatus>,
+    #[n(10)]
+    direct_ports: Option<DirectPorts>,
 }
 
 impl Endpoint {
@@ -71,6 +74,7 @@ impl Endpoint {
             datacenter: node.datacenter.clone(),
             locality: service.locality.clone().or_else(|| node.locality.clone()),
             is_mesh_gateway: (service.kind == KIND_MESH_GATEWAY).then_some(true),
+            direct_ports: DirectPorts::from_proxy(service),
         }
     }
 
@@ -88,7 +92,7 @@ impl Endpoint {
             modify_index: Index(0),
             locality: None,
         };
-        let service = NodeService {
+        let mut service = NodeService {
             kind: if self.is_mesh_gateway == Some(true) { KIND_MESH_GATEWAY.into() } else { String::new() },
             address: self.host,
             port: self.port,
@@ -98,6 +102,11 @@ impl Endpoint {
             locality: self.locality,
             ..template.clone()
         };
+        if let Some(ports) = self.direct_ports {
+            service.proxy.local_service_port = ports.main;
+            service.meta.extend(ports.meta());
+        }
+
         let mut checks = match self.status_if_heard.unwrap_or(self.status) {
             CheckStatus::Passing => Vec::new(),
             status => vec![HealthCheck::new("worst".parse().ok()?, "", status, "")],

@@ -97,6 +97,7 @@ impl Backends {
         let mut mesh = MeshEndpoint::default();
         (mesh.service, mesh.main_port, mesh.inbound_port) =
             (service.name.to_string(), service.port, service.inbound_port);
+        mesh.is_redirected = pod.redirects(port);
         Some((Some(mesh), *pod.ips.first().unwrap_or(&endpoint.address)))
     }
 }

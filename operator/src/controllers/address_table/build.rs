@@ -121,8 +121,29 @@ impl Index {
         let unnamed = ports.iter().flat_map(|port| &port.groups).filter(|group| group.service.is_none());
         let addresses = unnamed.flat_map(|group| &group.ready).filter(|it| self.pod_at(**it).is_some());
         options.mesh_endpoints = addresses.copied().collect::<BTreeSet<_>>().into_iter().collect();
+        options.redirected_ports = ports.iter().filter(|port| self.is_redirected(port)).map(|port| port.port).collect();
+
+        let has_endpoint = ports.iter().flat_map(|port| &port.groups).any(|group| !group.ready.is_empty());
+        let vacant_port = ports.first().map(|port| port.port).filter(|_| !has_endpoint);
         let leads_into_mesh = backed.endpoints().any(|(slice, endpoint)| self.behind(slice, endpoint).is_some());
-        (if leads_into_mesh { Row::Service(ports) } else { self.unmeshed_row(backed, ports) }, options)
+        let row = if leads_into_mesh { Row::Service(ports) } else { self.unmeshed_row(backed, ports) };
+
+        // Any other row shows its endpoints itself.
+        if row == Row::PlainService {
+            options.vacant_port = vacant_port;
+        }
+        (row, options)
+    }
+
+    /// Whether `port` has endpoints in the mesh, and all of them redirect its target port to their sidecars.
+    fn is_redirected(&self, port: &ServicePort) -> bool {
+        let in_mesh = || port.groups.iter().filter(|group| group.service.is_some());
+        let redirects = |group: &EndpointGroup| {
+            let mut pods = group.ready.iter().chain(&group.unready).map(|address| self.pod_at(*address));
+            pods.all(|pod| pod.is_some_and(|pod| pod.redirects(group.target_port)))
+        };
+
+        in_mesh().next().is_some() && in_mesh().all(redirects)
     }
 
     /// The ports of `service` that declare HTTP, and lead to another port of a mesh service than its main one.

@@ -290,7 +290,8 @@ fn row_has_the_services_affinity_and_traffic_policy() {
     }
     let (slices, pods) = ([listed], [pod(1, &[("web", 8080)])]);
     let policy = |spec| options(&Cluster::new().table(spec, &slices, &pods), CLUSTER_IP);
-    assert_eq!(policy(json!({})), RowOptions::default());
+    let usual = policy(json!({}));
+    assert_eq!((usual.affinity_seconds, usual.endpoints_by_node), (None, None));
     assert_eq!(policy(json!({ "sessionAffinity": "ClientIP" })).affinity_seconds, Some(10_800));
     let by_node = [("a", 1), ("b", 2)].map(|(node, host)| (node.to_owned(), vec![IpAddr::from([10, 1, 0, host])]));
     assert_eq!(policy(json!({ "internalTrafficPolicy": "Local" })).endpoints_by_node, Some(by_node.into()));

@@ -12,7 +12,7 @@ use super::Pass;
 use super::build::{self, Desired, MAY_BOOTSTRAP, Object, RetainedSecret};
 use super::reconcile_cache::LastApplied;
 use crate::k8s::digest::digest;
-use crate::k8s::error::ApiError;
+use crate::k8s::error::{ApiError, brief};
 use crate::k8s::json::typed;
 use crate::k8s::names::FIELD_MANAGER;
 
@@ -33,7 +33,7 @@ pub(super) struct Applied {
 
 /// Applies all resources, Secrets first: a server must not start before its permanent keys are stored.
 pub(super) async fn apply(pass: &Pass<'_>, desired: &Desired) -> Result<Applied, ApiError> {
-    let Desired { retained_secrets, objects, services, stateful_set } = desired;
+    let Desired { retained_secrets, objects, services, stateful_set, .. } = desired;
 
     // Beside a certificate of the lost CA, the new CA would look like a saved copy that overwrote the live one.
     if pass.observed.keys.server_ca.is_none() && pass.observed.keys.server_tls.is_some() {
@@ -70,6 +70,31 @@ pub(super) async fn apply(pass: &Pass<'_>, desired: &Desired) -> Result<Applied,
         .map_err(|error| ApiError::of("decode StatefulSet", &stateful_set.name)(kube::Error::SerdeError(error)))?;
 
     Ok(Applied { stateful_set, dns_address, taken_alias })
+}
+
+/// Why the API server would reject `object`, by a dry run. `None` if it would not, or has accepted it before.
+pub(super) async fn rejection(
+    pass: &Pass<'_>,
+    Object { resource, name, body }: &Object,
+) -> Result<Option<String>, ApiError> {
+    let key = format!("{} {name}", resource.kind);
+    let last = pass.context.cache.with(pass.datacenter, |entry| entry.applied.get(&key).cloned());
+    if last.is_some_and(|last| last.digest == digest(body)) {
+        return Ok(None);
+    }
+
+    let objects = Api::<DynamicObject>::namespaced_with(pass.context.client.clone(), &pass.names.namespace, resource);
+    let params = PatchParams::apply(FIELD_MANAGER).force().dry_run();
+    match objects.patch(name, &params, &Patch::Apply(body)).await {
+        Ok(_) => Ok(None),
+        // Server-side apply reports a field that its schema lacks with the status 500.
+        Err(kube::Error::Api(status))
+            if matches!(status.code, 400 | 422) || status.message.contains("not declared in schema") =>
+        {
+            Ok(Some(brief(&kube::Error::Api(status))))
+        }
+        Err(error) => Err(ApiError::of("apply as a dry run", &key)(error)),
+    }
 }
 
 /// Takes the servers' permission to bootstrap away, and changes nothing else. A reconcile that applies no objects still

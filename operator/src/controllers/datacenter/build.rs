@@ -45,6 +45,8 @@ pub(super) struct Desired {
     /// All Services. The datacenter's other Services are deleted.
     pub services: Vec<Service>,
     pub stateful_set: Object,
+    /// Whether its pod template has a field that this release does not know.
+    pub has_unknown_field: bool,
 }
 
 /// An object of any kind, ready for server-side apply.
@@ -103,9 +105,17 @@ pub(crate) fn check(
     settings: &OperatorSettings,
 ) -> Result<Vec<String>, ValidationError> {
     // Building the template is what validates `podTemplate`.
-    stateful_set::template(datacenter, settings, String::new())?;
+    let (_, unknown) = stateful_set::template(datacenter, settings, String::new())?;
+    let mut warnings =
+        extra_config::check_config(datacenter, Agents::Servers, "").map_err(ValidationError::InvalidConfig)?;
 
-    extra_config::check_config(datacenter, Agents::Servers, "").map_err(ValidationError::InvalidConfig)
+    warnings.extend(unknown.map(|unknown| {
+        format!(
+            "spec.servers.podTemplate: this release does not know {}, and leaves it to the API server",
+            unknown.first
+        )
+    }));
+    Ok(warnings)
 }
 
 /// Builds every object of `datacenter`.
@@ -150,13 +160,18 @@ pub(super) fn build(
 
     // The digest is in the pod template, so a change of it starts a rolling update.
     let digest = config::digest(datacenter, keys, &regenerated, Agents::Servers.secret_config(&observed.keys));
-    let template = stateful_set::template(datacenter, settings, digest)?;
+    let (template, unknown) = stateful_set::template(datacenter, settings, digest)?;
     let mut stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, observed.stateful_set.as_ref());
     stateful_set::restart_to_bootstrap(&mut stateful_set, observed, bootstrap);
 
     let services = [network::services(datacenter), wan::services(datacenter, size.servers)].concat();
 
-    Ok(Desired { retained_secrets, objects, services, stateful_set: Object::of(&stateful_set) })
+    let mut stateful_set = Object::of(&stateful_set);
+    if let Some(unknown) = &unknown {
+        unknown.restore(&mut stateful_set.body["spec"]["template"]);
+    }
+
+    Ok(Desired { retained_secrets, objects, services, stateful_set, has_unknown_field: unknown.is_some() })
 }
 
 fn server_tls_secret(datacenter: &ConsulDatacenter, names: &Names, keys: &Keys) -> Secret {

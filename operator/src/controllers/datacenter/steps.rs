@@ -5,6 +5,7 @@ use super::build::{self, Bootstrap, Pods, Size};
 use super::flow::{Flow, proceed};
 use super::keys::{self, Keys};
 use super::status::{Blocker, Outcome};
+use super::validate::ValidationError;
 use super::{Error, Pass, apply, ca_rotation, federation, gossip, recovery, restore, rolling_update, scale, volumes};
 use crate::controllers::token_review;
 
@@ -69,6 +70,12 @@ async fn apply_objects(
         has_data: observation.has_data(),
     };
     let desired = build::build(datacenter, &context.settings, observed, keys, size, bootstrap)?;
+    // First, so that a misspelt field changes nothing.
+    if desired.has_unknown_field
+        && let Some(cause) = apply::rejection(pass, &desired.stateful_set).await?
+    {
+        return Err(ValidationError::InvalidPodTemplate(cause).into());
+    }
 
     token_review::bind_servers(&context.client, &context.settings, &context.datacenters).await?;
     let applied = apply::apply(pass, &desired).await?;

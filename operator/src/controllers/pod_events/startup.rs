@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client};
 use tokio::time::{Instant, sleep};
 
+use super::neighbours::blocked_servers;
 use super::{BACKOFF, reference};
 use crate::controllers::lookup::{Lookup, Subject};
 use crate::controllers::service_names::Account;
@@ -17,6 +18,7 @@ use crate::k8s::events::Events;
 use crate::k8s::injected::SidecarSpec;
 use crate::k8s::labels::SIDECAR;
 use crate::k8s::names::Names;
+use crate::k8s::network_policy::MissingRule;
 use crate::k8s::pod_spec::service_account;
 use crate::supervisor::Reconciles;
 
@@ -75,8 +77,14 @@ async fn check(
                 continue;
             }
         };
+
+        let blocked = Vec::from_iter(blocked_servers(&pod, caches).iter().map(MissingRule::note));
         match rejection(lookup, caches, &pod, &stored).await {
             Some(cause) => events.warning(&reference(&pod), "LoginRefused", &cause).await,
+            None if !blocked.is_empty() => {
+                let note = format!("the sidecar has not started: {}", blocked.join("; "));
+                events.warning(&reference(&pod), "SidecarNotStarted", &note).await;
+            }
             None if now - state.since < REPORT_AFTER => continue,
             None => events.warning(&reference(&pod), "SidecarNotStarted", &not_started(&pod, &stored)).await,
         }
@@ -140,5 +148,19 @@ mod tests {
             run_for(Duration::from_secs(seconds), &mut running).await;
             cluster.assert_event(name, expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn egress_policy_that_blocks_the_servers_is_named_with_the_rule() {
+        let cluster = Workloads::new();
+        let (client, lookup, events) = (cluster.api.client(), cluster.lookup(), cluster.events());
+        cluster.add_egress_policy();
+        cluster.add_pod("web-0", "web", json!({}));
+
+        run_for(Duration::from_secs(20), follow(&client, &lookup, &events, &cluster.caches)).await;
+        cluster.assert_event(
+            "web-0",
+            Some(("SidecarNotStarted", "the NetworkPolicy dns-only blocks the sidecar's connection")),
+        );
     }
 }

@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 
 use lictor_crds::policy::Kind;
+use lictor_types::address_table::ALWAYS_ACCEPT_CONNECTIONS;
+use lictor_types::direct_ports::INBOUND_PORT_ONLY;
 use lictor_types::intention::{IntentionPermission, WILDCARD, precedence};
 use lictor_types::intention_jwt::{self, JwtRequirement};
 use lictor_types::intention_ports::{self, PortSelector};
@@ -27,6 +29,12 @@ pub(super) fn normalize(kind: Kind, name: &str, mut body: Value, mut desired: De
         let keys = body["Config"].as_object().into_iter().flat_map(|config| config.keys());
         let envoy = keys.filter(|key| key.starts_with("envoy_") && *key != METRICS_ADDRESS);
         desired.unenforced.extend(envoy.map(|key| format!("spec.config.{key}")));
+
+        // A sidecar reads any other value as false, which would leave the switch without effect.
+        let is_invalid = |key: &&str| !matches!(body["Config"][*key], Value::Null | Value::Bool(_));
+        if let Some(key) = [INBOUND_PORT_ONLY, ALWAYS_ACCEPT_CONNECTIONS].into_iter().find(is_invalid) {
+            return Err(Problem::invalid(format!("spec.config.{key}: must be true or false")));
+        }
     }
     if matches!(kind, Kind::ServiceDefaults | Kind::ProxyDefaults) {
         super::guards::normalize(name, &mut body, &mut desired)?;

@@ -66,8 +66,12 @@ pub struct CachedService {
     pub(crate) node_ports: BTreeMap<u16, u16>,
     /// The pods' ports that the annotations `prometheus.io/scrape` and `prometheus.io/port` tell Prometheus to scrape.
     pub(crate) scraped_ports: Vec<TargetPort>,
-    /// The ports that the API server calls. Only `Caches::with_api_callers` sets them.
+    /// The ports that the API server calls. Only `Caches::with_plain_callers` sets them.
     pub(crate) api_server_ports: Vec<u16>,
+    /// The targets that an ingress controller calls, each with the name of its Ingress. That function sets them too.
+    pub(crate) ingress_ports: Vec<(String, TargetPort)>,
+    /// The UDP and SCTP ports, such as `UDP port 53`.
+    pub(crate) other_ports: Vec<String>,
     pub(crate) sync: SyncFields,
 }
 
@@ -116,6 +120,10 @@ pub(crate) struct CachedPod {
     pub sidecar_ports: Vec<u16>,
     /// The inbound ports that the redirection rules leave open to plain connections.
     pub unredirected_ports: Vec<u16>,
+    /// The port of the metrics listener and that of the application's metrics, if the sidecar merges them.
+    pub merged_metrics: Option<(u16, u16)>,
+    /// Its controller, such as `deployment/web`.
+    pub workload: Option<Box<str>>,
     /// Whether its traffic is redirected.
     pub is_transparent: bool,
     /// The `Ready` condition.
@@ -180,6 +188,13 @@ impl CachedService {
     }
 }
 
+impl CachedPod {
+    /// Whether its sidecar receives the connections to the application's `port`.
+    pub(crate) fn redirects(&self, port: u16) -> bool {
+        self.is_transparent && !self.unredirected_ports.contains(&port)
+    }
+}
+
 impl From<&Namespace> for CachedNamespace {
     fn from(namespace: &Namespace) -> Self {
         let mut annotations = namespace.annotations().clone();
@@ -216,6 +231,8 @@ impl From<&Service> for CachedService {
             scraped_ports: scraped_ports(service, ports.iter().map(|(tcp, _)| &tcp.target)),
             ports: ports.into_iter().map(|(tcp, _)| tcp).collect(),
             api_server_ports: Vec::new(),
+            ingress_ports: Vec::new(),
+            other_ports: spec.into_iter().flat_map(|spec| spec.ports.iter().flatten()).filter_map(other_port).collect(),
             sync: service.into(),
         }
     }
@@ -260,6 +277,8 @@ impl From<&Pod> for CachedPod {
             services: if config.is_client_only { Vec::new() } else { services },
             sidecar_ports: sidecar_ports(&config),
             unredirected_ports: open_ports.unwrap_or_default(),
+            merged_metrics: config.metrics.and_then(|metrics| Some((metrics.port, metrics.application?.0))),
+            workload: workload(pod),
             mesh_ports: config.mesh_ports,
             is_transparent: rules.is_some(),
             is_ready: is_true("Ready"),
@@ -283,6 +302,22 @@ pub fn datacenter_of(pod: &Pod) -> Option<(String, String)> {
     let token = volume.projected.as_ref()?.sources.as_ref()?.first()?.service_account_token.as_ref()?;
     let mut segments = token.audience.as_ref()?.strip_prefix("lictor://")?.split('/');
     Some((segments.next()?.to_owned(), segments.next()?.to_owned()))
+}
+
+fn other_port(port: &ServicePort) -> Option<String> {
+    let protocol = port.protocol.as_deref().filter(|protocol| *protocol != "TCP")?;
+    Some(format!("{protocol} port {}", port.port))
+}
+
+/// The pod's controller as kubectl names it, such as `deployment/web`.
+fn workload(pod: &Pod) -> Option<Box<str>> {
+    let owner = pod.owner_references().iter().find(|owner| owner.controller == Some(true))?;
+    let revision = pod.labels().get("pod-template-hash").filter(|_| owner.kind == "ReplicaSet");
+
+    Some(match revision.and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-')) {
+        Some(deployment) => format!("deployment/{deployment}").into(),
+        None => format!("{}/{}", owner.kind.to_ascii_lowercase(), owner.name).into(),
+    })
 }
 
 fn scraped_ports<'a>(service: &Service, targets: impl Iterator<Item = &'a TargetPort>) -> Vec<TargetPort> {

@@ -139,8 +139,7 @@ fn arguments(injection: &Injection<'_>, spec: &PodSpec) -> Vec<String> {
         args.push(format!("-dns-address=127.0.0.1:{port}"));
     }
 
-    let grace = grace_seconds(spec);
-    let drain = grace - STOP_SECONDS.min(grace / 5);
+    let drain = drain_seconds(spec);
     if drain != DEFAULT_DRAIN_SECONDS {
         args.push(format!("-drain-seconds={drain}"));
     }
@@ -149,6 +148,12 @@ fn arguments(injection: &Injection<'_>, spec: &PodSpec) -> Vec<String> {
     }
 
     args
+}
+
+/// The part of the pod's grace period that the sidecar's drain may take.
+pub(super) fn drain_seconds(spec: &PodSpec) -> u32 {
+    let grace = grace_seconds(spec);
+    grace - STOP_SECONDS.min(grace / 5)
 }
 
 fn running_as(uid: i64) -> SecurityContext {

@@ -13,7 +13,7 @@ use super::membership::{full_name, permit, qualify};
 use super::record::History;
 use super::services::{self, Services, Sources};
 use super::upstreams::{self, Upstream};
-use super::{probes, resources, transparent};
+use super::{budget, probes, resources, transparent};
 use crate::controllers::lookup::Observed;
 use crate::controllers::service_names::Account;
 use crate::k8s::advice::plain_text_caveat;
@@ -141,6 +141,7 @@ impl<'a> Injection<'a> {
         // A pure client has no callers to drain.
         self.holds_shutdown = annotations.flag("hold-shutdown").unwrap_or(!self.config.is_client_only);
         self.config.holds_application = self.holds_shutdown && !spec.containers.iter().any(probes::has_pre_stop);
+        self.config.hold_seconds = budget::hold_seconds(spec).filter(|_| self.holds_shutdown);
 
         self.mounting = mounting_containers(annotations, spec);
         Ok(())

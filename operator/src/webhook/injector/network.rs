@@ -5,17 +5,17 @@ use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use kube::ResourceExt;
-use lictor_crds::v1alpha1::{Profile, Redirect};
+use lictor_crds::v1alpha1::{Profile, Redirect, SourceAddress};
 use lictor_pod::Probe;
 use lictor_redirect::{DNS_PORT, RedirectConfig};
 
-use super::annotations::{Annotations, SOURCE_ADDRESS};
+use super::annotations::{Annotation, Annotations, SOURCE_ADDRESS};
 use super::decide::AdmissionContext;
 use super::error::AdmissionError;
 use super::injection::Injection;
 use super::listeners::{self, MetricsDefaults};
 use super::scrape::Scrape;
-use super::{handlers, multus, ports, probes, restart, transparent};
+use super::{caveats, handlers, multus, ports, probes, restart, transparent};
 use crate::k8s::cache::CachedService;
 use crate::k8s::cluster;
 use crate::k8s::exposure::{is_redirected, plain_callers, reset_warning};
@@ -59,7 +59,7 @@ pub(super) fn configure(
     taken.extend([SIDECAR_HTTP_PORT, DNS_PORT]);
 
     injection.sysctl = ports::sysctl(spec, &injection.upstreams)?;
-    injection.config.source_address = source_address(annotations)?;
+    let restores_callers = configure_source(injection, annotations, is_transparent)?;
     // The pod's own name servers may not know the servers' names, or may start after the sidecar.
     if matches!(spec.dns_policy.as_deref(), Some("None" | "Default")) {
         injection.config.name_servers.clone_from(&cluster::current().name_servers);
@@ -69,6 +69,13 @@ pub(super) fn configure(
     if is_transparent {
         let mut rules = transparent::rules(annotations, spec, context, redirect, &mut taken)?;
         rules.dns_port = rules.dns_port.map(|default| injection.config.dns_port.unwrap_or(default));
+        rules.restores_callers = restores_callers;
+
+        for warning in
+            caveats::unprotected_ports(spec, &callers.selecting).into_iter().chain(caveats::idle_waits(spec, &rules))
+        {
+            annotations.warn(warning);
+        }
         injection.redirect = Some(rules);
     } else {
         injection.config.port_names = named_ports(spec);
@@ -133,6 +140,7 @@ fn add_optional_listeners(
         (Some((port, _)), Some(rules)) => is_redirected(*port, rules),
         _ => false,
     };
+    let announced = application.clone();
     let defaults = MetricsDefaults {
         is_on: injection.datacenter.spec.inject.metrics,
         service_port: main_ports(injection).first().copied(),
@@ -140,6 +148,8 @@ fn add_optional_listeners(
         application,
     };
     injection.config.metrics = listeners::metrics(annotations, spec, defaults, taken)?;
+    let merged = injection.config.metrics.as_ref().and_then(|metrics| metrics.application.as_ref());
+    injection.config.replaces_scrape = merged.is_some() && merged == announced.as_ref();
 
     if injection.datacenter.spec.profile == Profile::ConsulK8s {
         taken.extend(&injection.services.target_ports);
@@ -225,9 +235,32 @@ fn check_unknown_fields(
     }
 }
 
+/// Sets the address from which the application sees its callers. Returns whether that is each caller's own.
+fn configure_source(
+    injection: &mut Injection<'_>,
+    annotations: &mut Annotations<'_>,
+    is_transparent: bool,
+) -> Result<bool, AdmissionError> {
+    let Some(annotation) = annotations.exact(SOURCE_ADDRESS) else {
+        return Ok(injection.datacenter.spec.source_address == SourceAddress::Caller);
+    };
+
+    if annotation.value != "caller" {
+        injection.config.source_address = fixed_source(annotations, annotation)?;
+        return Ok(false);
+    }
+    if !is_transparent {
+        let problem = "\"caller\" needs the rules of transparent mode: set lictor.dev/transparent-proxy: \"true\"";
+        annotations.reject(annotation.key, problem.to_owned())?;
+    }
+    Ok(true)
+}
+
 /// The unspecified address stands for the pod's own.
-fn source_address(annotations: &mut Annotations<'_>) -> Result<Option<Ipv4Addr>, AdmissionError> {
-    let Some(annotation) = annotations.exact(SOURCE_ADDRESS) else { return Ok(None) };
+fn fixed_source(
+    annotations: &mut Annotations<'_>,
+    annotation: Annotation<'_>,
+) -> Result<Option<Ipv4Addr>, AdmissionError> {
     if annotation.value == "pod" {
         return Ok(Some(Ipv4Addr::UNSPECIFIED));
     }
@@ -236,7 +269,7 @@ fn source_address(annotations: &mut Annotations<'_>) -> Result<Option<Ipv4Addr>,
     let hosts = Ipv4Addr::LOCALHOST..Ipv4Addr::new(127, 255, 255, 255);
     let address = annotation.value.parse().ok().filter(|address: &Ipv4Addr| hosts.contains(address));
     if address.is_none() {
-        let expected = "expected \"pod\" or an address of 127.0.0.0/8, such as 127.0.0.6";
+        let expected = "expected \"caller\", \"pod\" or an address of 127.0.0.0/8, such as 127.0.0.6";
         annotations.reject(annotation.key, format!("invalid value {:?}: {expected}", annotation.value))?;
     }
 

@@ -19,7 +19,7 @@ use super::containers::{self, read_only_mount};
 use super::injection::Injection;
 use super::record::{self, Record};
 use super::upstreams::Upstream;
-use super::{multus, ports, probes, restart};
+use super::{budget, multus, ports, probes, restart};
 use crate::k8s::container::{document, identity_volume, variable};
 use crate::k8s::labels::{CONSUL_STATUS, DERIVED_NAME, INJECTED_BY, READINESS, SIDECAR_HTTP_PORT, STATUS, WARNINGS};
 use crate::k8s::names::{INJECTED_LABEL, Names};
@@ -39,6 +39,7 @@ pub(super) fn inject(pod: &Pod, injection: &Injection<'_>, warnings: &[String]) 
     edit_metadata(&mut edited, injection, warnings);
     let spec = edited.spec.get_or_insert_default();
     edit_spec(spec, injection);
+    let raised = budget::raise(spec, injection.config.hold_seconds, &injection.resources);
 
     // With the CNI plugin, the rules are in place before any container starts.
     let mut init_containers = Vec::new();
@@ -49,7 +50,7 @@ pub(super) fn inject(pod: &Pod, injection: &Injection<'_>, warnings: &[String]) 
     }
 
     let mut sidecar = containers::sidecar(injection, spec);
-    let record = Record::new(pod, injection.history, &sidecar);
+    let record = Record::new(pod, injection.history, &sidecar, raised);
     sidecar.env.get_or_insert_default().push(document(record::VARIABLE, &record));
     init_containers.push(sidecar);
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::annotations::{CONSUL, LICTOR};
+use super::budget::Raise;
 use super::handlers::UnknownActions;
 use super::keys::is_output;
 use crate::k8s::digest::digest;
@@ -42,6 +43,9 @@ pub(super) struct Record {
     /// Whether the pod is a copy that takes no calls.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_debug_copy: bool,
+    /// The fields of the spec that were raised for the sidecar.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub raised: Vec<Raise>,
     /// Of each adjustable field of the sidecar, as it was injected.
     digests: BTreeMap<String, String>,
 }
@@ -63,7 +67,7 @@ pub(super) struct History {
 }
 
 impl Record {
-    pub(super) fn new(original: &Pod, history: &History, sidecar: &Container) -> Self {
+    pub(super) fn new(original: &Pod, history: &History, sidecar: &Container, raised: Vec<Raise>) -> Self {
         let mut annotations = original.annotations().clone();
         annotations.retain(|key, _| {
             let is_ours = key.starts_with(LICTOR) || key.starts_with(CONSUL);
@@ -75,6 +79,7 @@ impl Record {
             annotations,
             unknown_actions: history.unknown_actions.clone(),
             is_debug_copy: history.is_debug_copy,
+            raised,
             digests: ADJUSTABLE.map(|field| (field.to_owned(), digest(&sidecar[field]))).into(),
         }
     }

@@ -14,7 +14,7 @@ use super::keys::is_output;
 use super::patch::CONNECT_VOLUME;
 use super::probes::LIVENESS_MARGIN_SECONDS;
 use super::record::{History, Record, SCRAPE_KEYS};
-use super::{handlers, multus};
+use super::{budget, handlers, multus};
 use crate::k8s::cache::CachedPod;
 use crate::k8s::injected::SidecarSpec;
 use crate::k8s::labels::{CONSUL_STATUS, IDENTITY_VOLUME, SIDECAR};
@@ -32,6 +32,7 @@ pub(super) fn remove(json: &mut Value, pod: &Pod, sidecar: &SidecarSpec) -> Hist
 
     let record = record.unwrap_or_default();
     restore_containers(json, &sidecar.config, &record);
+    budget::restore(&mut json["spec"], &record.raised);
 
     let name = sidecar.services.first().map(|name| namespaced::split(name).map_or(name.as_str(), |(_, short)| short));
     History {

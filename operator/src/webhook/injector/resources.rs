@@ -53,6 +53,12 @@ pub(super) fn read(
             request = request.or(Some(default_request.to_owned()));
             limit = limit.or(default_limit.map(str::to_owned));
         }
+        // The API server rejects a container whose limit exceeds its pod's.
+        let pod_limit =
+            spec.resources.as_ref().and_then(|resources| Some(&resources.limits.as_ref()?.get(resource)?.0));
+        if exceeds(limit.as_deref(), pod_limit.map(String::as_str)) {
+            limit = pod_limit.cloned();
+        }
         // The value that was set more specifically is kept, and the other yields to it.
         match exceeds(request.as_deref(), limit.as_deref()) {
             true if limit_wins => request.clone_from(&limit),

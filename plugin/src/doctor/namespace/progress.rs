@@ -141,7 +141,7 @@ pub(super) async fn plain_callers(cluster: &Cluster, subject: &Subject) -> Resul
     Ok(found.iter().map(check).collect())
 }
 
-async fn injected(cluster: &Cluster, subject: &Subject) -> Result<Vec<Sidecar>> {
+pub(super) async fn injected(cluster: &Cluster, subject: &Subject) -> Result<Vec<Sidecar>> {
     let api = Api::<Pod>::namespaced(cluster.client.clone(), subject.name());
     let params = ListParams::default().labels(&format!("{INJECTED_LABEL}=true")).fields(UNFINISHED);
     Ok(list(&api, params, "the injected pods").await?.into_iter().filter_map(Sidecar::of).collect())

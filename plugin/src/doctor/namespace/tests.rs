@@ -52,7 +52,7 @@ async fn namespace_without_sidecars_shows_what_breaks_and_what_stays_unprotected
     expose(&api, "syslog", "ClusterIP", "UDP");
     let bare = json!({"metadata": {"name": "bare", "namespace": "shop"}, "spec": {"containers": [{"name": "a"}]}});
     api.hold("/api/v1/namespaces/shop/pods/bare", bare);
-    let policy = json!({"metadata": {"name": "web-only", "namespace": "shop"}});
+    let policy = json!({"metadata": {"name": "web-only", "namespace": "shop"}, "spec": {"policyTypes": ["Egress"]}});
     api.hold("/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies/web-only", policy);
 
     let report = report(&api).await;
@@ -64,8 +64,8 @@ async fn namespace_without_sidecars_shows_what_breaks_and_what_stays_unprotected
         "deployment/web: the sidecar resets callers of the LoadBalancer Service \"web\"",
         "deployment/syslog has the strategy Recreate",
         "pod/bare is not replaced",
-        "UDP port 8080 of Service syslog",
-        "blocked by NetworkPolicy web-only",
+        "UDP port 8080 of Service shop/syslog",
+        "the NetworkPolicy web-only blocks the sidecar's connection to the servers",
         "namespace shop lictor.dev/mtls=permissive lictor.dev/intentions=audit",
     ] {
         assert_has(&report, expected);

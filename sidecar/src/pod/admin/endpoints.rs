@@ -1,5 +1,5 @@
-//! The endpoints of a sidecar in a pod: relayed probes, the application's `preStop` hook, merged metrics, and
-//! consul-k8s' graceful endpoints.
+//! The endpoints of a sidecar in a pod: relayed probes, the application's `preStop` hook, and consul-k8s'
+//! graceful endpoints.
 //!
 //! Invariants
 //! - Only probes that the pod declares can be requested, and only their status is returned.
@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use lictor_pod::{HOLD_PATH, HttpGet, PodConfig};
+use lictor_pod::{HOLD_PATH, PodConfig};
 use lictor_proxy::Workers;
-use lictor_proxy::inbound::{ApplicationAddresses, Phase, Reach};
+use lictor_proxy::inbound::{ApplicationAddresses, Phase};
 use tokio::time::timeout;
 
 use super::{Health, Reply, Step};
 use crate::pod::port_health::ListeningPorts;
-use crate::pod::probe::{self, ProbeError, Prober};
+use crate::pod::probe::{ProbeError, Prober};
 use crate::pod::restart::Restart;
 
 /// How long the hook waits for the drain to begin. It never does if only the container is restarted. If the
@@ -24,10 +24,6 @@ use crate::pod::restart::Restart;
 const BEGIN_LIMIT: Duration = Duration::from_secs(5);
 /// How long the hook waits for open connections. Idle ones may only close once the application is signalled.
 const OPEN_CONNECTIONS_LIMIT: Duration = Duration::from_secs(5);
-/// Timeout for reading the application's metrics, below Prometheus' default of 10 s.
-const SCRAPE_LIMIT: Duration = Duration::from_secs(8);
-/// Maximum size of the application's metrics.
-const SCRAPE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// What the pod's endpoints need.
 pub(crate) struct PodEndpoints {
@@ -69,21 +65,6 @@ impl Health {
         }))
     }
 
-    /// Serves the metrics listener.
-    pub(super) async fn serve_scrape(&self, path: &str) -> Reply {
-        let Some(metrics) = self.pod.config.metrics.as_ref().filter(|metrics| metrics.path == path) else {
-            return Reply::of(StatusCode::NOT_FOUND);
-        };
-        let mut body = self.render_metrics();
-        if let Some((port, path)) = &metrics.application {
-            match scrape(&self.pod.application, *port, path).await {
-                Ok(application) => body.push_str(&application),
-                Err(error) => tracing::warn!(port, path, %error, "failed to read the application's metrics"),
-            }
-        }
-        Reply { status: StatusCode::OK, body }
-    }
-
     /// Serves the graceful endpoints. The kubelet stops a native sidecar, so the shutdown request needs no action.
     pub(super) async fn serve_graceful(&self, path: &str) -> Reply {
         match &self.pod.config.graceful {
@@ -104,19 +85,4 @@ impl Health {
             let _ = timeout(OPEN_CONNECTIONS_LIMIT, self.metrics.inbound.connections.all_closed()).await;
         }
     }
-}
-
-async fn scrape(application: &ApplicationAddresses, port: u16, path: &str) -> Result<String, ProbeError> {
-    let headers = [("accept", "text/plain;version=0.0.4"), ("user-agent", "lictor-sidecar")];
-    let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    let request = HttpGet { path: path.to_owned(), is_https: false, headers };
-    let exchange = async {
-        let tcp = application.dial(port, Reach::All, SCRAPE_LIMIT).await.map_err(ProbeError::other)?;
-        probe::get(tcp, &request, Some(SCRAPE_BYTES_MAX)).await
-    };
-    let response = timeout(SCRAPE_LIMIT, exchange).await.map_err(ProbeError::other)??;
-    if !response.status().is_success() {
-        return Err(ProbeError::Status(response.status()));
-    }
-    Ok(String::from_utf8_lossy(response.body()).into_owned())
 }

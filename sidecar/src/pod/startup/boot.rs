@@ -1,5 +1,6 @@
 //! The startup steps that need the servers, from login to registration.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use lictor_agent::listeners;
 use lictor_agent_core::proxy::plans::{PlanWatcher, registration};
 use lictor_identity::{Credentials, CredentialsPublisher, KeyedChain, RpcMaterial, SpiffeError, SpiffeId, TrustDomain};
 use lictor_proxy::guards;
-use lictor_proxy::inbound::{Acceptor, Inbound, Phase, PortHealth};
+use lictor_proxy::inbound::{Acceptor, Entrance, Inbound, Phase, PortHealth};
 use lictor_proxy::io::socket::BoundPort;
 use lictor_proxy::outbound::{Dialer, Outbound, Upstream};
 use lictor_proxy::{PlanSource, ProxyDeps};
@@ -131,14 +132,21 @@ impl Shared {
         self.step.send_replace(Step::AwaitingIntentions);
         self.catch_up(member).await;
         self.declare_ports(&inbounds, transparent.as_ref());
-        self.open_inbound(&inbounds, inbound).await?;
+        let entrances = self.open_inbound(&inbounds, inbound).await?;
 
         self.step.send_replace(Step::Registering);
         self.register(member).await;
 
         // Not earlier: callers remember an address that accepts, and that the catalog lacks, as outside the mesh.
         if let Some(transparent) = transparent {
-            let opened = transparent.open_plain(&self.metrics.inbound, &self.inbound_tasks, &self.pod.workers);
+            let application = self.application.clone();
+            let opened = transparent.open_inbound(
+                entrances,
+                application,
+                &self.metrics.inbound,
+                &self.inbound_tasks,
+                &self.pod.workers,
+            );
             opened.map_err(BootError::redirected)?;
         }
         if let Some(simulation) = &self.simulation {
@@ -474,13 +482,18 @@ impl Shared {
         transparent.loaded().await;
 
         let id = self.local_id(trust_domain, &first.name)?;
-        let opened =
-            transparent.open_outbound(&member.agent, &member.watcher, &self.dialer(own), id, &self.pod.workers);
+        let Member { agent, forwarder, watcher, .. } = member;
+        let opened = transparent.open_outbound((agent, forwarder), watcher, &self.dialer(own), id, &self.pod.workers);
         opened.map(Some).map_err(BootError::redirected)
     }
 
-    /// Opens each service's inbound listener once its intentions are known.
-    async fn open_inbound(&self, inbounds: &[Inbound], ports: Vec<BoundPort>) -> Result<(), BootError> {
+    /// Opens each service's inbound listener once its intentions are known. Returns the services by their inbound ports.
+    async fn open_inbound(
+        &self,
+        inbounds: &[Inbound],
+        ports: Vec<BoundPort>,
+    ) -> Result<BTreeMap<u16, Entrance>, BootError> {
+        let mut entrances = BTreeMap::new();
         // The first service's settings decide where the pod's metrics are served besides the health port.
         let mut metrics = Some(self.metrics.clone());
 
@@ -498,17 +511,21 @@ impl Shared {
             if has_main_port {
                 self.inbound_tasks.spawn(inbound.clone().serve_exposed(port.address().ip(), metrics.take()));
             }
-            port.serve_on(&self.pod.workers, &self.inbound_tasks, |listener| inbound.serve(listener))
+
+            let entrance = Entrance::new(inbound);
+            entrances.insert(port.address().port(), entrance.clone());
+            port.serve_on(&self.pod.workers, &self.inbound_tasks, |listener| entrance.serve(listener))
                 .map_err(|source| BootError::Listen { what, source })?;
         }
 
-        Ok(())
+        Ok(entrances)
     }
 
     pub(super) fn dialer(&self, own: &Credentials) -> Dialer {
         let tasks = self.outbound_tasks.clone();
         let mut dialer = Dialer::new(self.tls.clone(), own.clone(), &self.proxy_deps(), &self.metrics, tasks);
         dialer.locality = self.pod.locality.clone().map(Arc::new);
+        dialer.own_address = Some(self.settings.address);
 
         if let Some(member) = self.member.get() {
             let agent = Arc::clone(&member.agent);

@@ -205,7 +205,7 @@ async fn failed_calls_are_recorded_as_dialled() {
     assert_eq!(last(), failure("web", CLUSTER_IP, FailureCause::NoEndpoint));
     mesh.publish(OTHER_POD, Row::Pod(MeshPod { address: ip(OTHER_POD), ..mesh.pod(&[]) }));
     assert_eq!(mesh.call(OTHER_POD).await, None);
-    assert_eq!(last(), failure("", OTHER_POD, FailureCause::Unreachable));
+    assert_eq!(last(), failure("web", OTHER_POD, FailureCause::Unreachable));
 }
 
 #[tokio::test]

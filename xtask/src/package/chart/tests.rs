@@ -125,18 +125,21 @@ fn only_create_adds_a_profile_and_a_selector_to_the_datacenter() {
         ("--set=datacenter=null", Value::Null),
         ("--set=datacenter.name=dc1", json!({})),
         ("--set=datacenter.name=dc1,datacenter.create=null", json!({})),
-        ("--set=datacenter.create=true", json!({"profile": "Kubernetes", "inject": {"namespaceSelector": label}})),
+        (
+            "--set=datacenter.create=true",
+            json!({"sourceAddress": "Caller", "profile": "Kubernetes", "inject": {"namespaceSelector": label}}),
+        ),
         (
             "--set=datacenter.create=true,datacenter.spec.profile=ConsulK8s,datacenter.spec.inject.namespaces={a}",
-            json!({"profile": "ConsulK8s", "inject": {"namespaces": ["a"], "namespaceSelector": label}}),
+            json!({"sourceAddress": "Caller", "profile": "ConsulK8s", "inject": {"namespaces": ["a"], "namespaceSelector": label}}),
         ),
         (
             r#"--set-json=datacenter={"create":true,"spec":{"inject":{"namespaceSelector":{}}}}"#,
-            json!({"profile": "Kubernetes", "inject": {"namespaceSelector": {}}}),
+            json!({"sourceAddress": "Caller", "profile": "Kubernetes", "inject": {"namespaceSelector": {}}}),
         ),
         (
             "--set=datacenter.create=true,datacenter.spec.membership=Listed",
-            json!({"profile": "Kubernetes", "membership": "Listed"}),
+            json!({"sourceAddress": "Caller", "profile": "Kubernetes", "membership": "Listed"}),
         ),
     ];
 

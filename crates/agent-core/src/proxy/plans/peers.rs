@@ -9,7 +9,7 @@ use lictor_types::discovery_chain::CompiledChain;
 use lictor_types::service::Upstream;
 use tokio::sync::watch;
 
-use super::extension::{PlanExtension, adaptive_backends, reuses_connections};
+use super::extension::{PlanExtension, adaptive_backends, direct_ports, reuses_connections};
 use crate::proxy::state::ProxyState;
 use crate::proxy::subscription::{Subscription, WatchSpec, WatchSpecs};
 
@@ -71,7 +71,7 @@ pub(super) fn direct_plan(
 
     let adaptive_backends = plan.backends.keys().cloned().collect();
     let (plan, peers) = with_gateways(state, plan);
-    Some((plan, PlanExtension { peers, adaptive_backends, reuses_connections: false }))
+    Some((plan, PlanExtension { peers, adaptive_backends, ..PlanExtension::default() }))
 }
 
 /// The plan of a discovery chain, whose redirects and failovers may lead to peers.
@@ -87,7 +87,14 @@ pub(super) fn chain_plan(
 
     let (plan, peers) = with_gateways(state, UpstreamPlan::of(proxy, here, &snapshot));
     let adaptive_backends = adaptive_backends(&snapshot.chain);
-    (plan, PlanExtension { peers, adaptive_backends, reuses_connections: reuses_connections(proxy) })
+    let extension = PlanExtension {
+        peers,
+        adaptive_backends,
+        reuses_connections: reuses_connections(proxy),
+        direct_ports: direct_ports(proxy, here, snapshot.instances.values().flatten()),
+        assumes_direct_ports: false,
+    };
+    (plan, extension)
 }
 
 fn with_gateways(state: &ProxyState, mut plan: UpstreamPlan) -> (UpstreamPlan, PeerTargets) {

@@ -28,8 +28,9 @@ pub(crate) struct PeerCall {
 impl Rules {
     pub(super) fn with_peers(guarded: &GuardedPlan, guarding: &Guarding, callers: Option<&Callers>) -> Self {
         let plan = &guarded.plan;
-        let has_short_client_cert = guarded.has_short_client_cert;
-        let compile = |plan| Self { has_short_client_cert, ..Self::of(plan).guarded(guarding) };
+        let GuardedPlan { has_short_client_cert, retains_unchecked_paths, .. } = *guarded;
+        let compile =
+            |plan| Self { has_short_client_cert, retains_unchecked_paths, ..Self::of(plan).guarded(guarding) };
 
         let local = compile(plan.clone());
         let of_peer = |(peer, Caller { bundle, intentions }): (&String, &Caller)| {

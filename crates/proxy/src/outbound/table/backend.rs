@@ -11,10 +11,11 @@ use lictor_route_table::{self as model, AppProtocol, BackendTarget, BackendTls, 
 use super::RouteContext;
 use super::chain::ServiceChain;
 use crate::http::failure::Failure;
-use crate::outbound::access::{Access, Way};
+use crate::outbound::access::{Access, MeshAccess, Way};
 use crate::outbound::application_tls::{ApplicationTls, ClientCertificate};
 use crate::outbound::balance::{Backend, Endpoint, Target};
 use crate::outbound::connection::OutboundConnection;
+use crate::outbound::port_choice::DirectPort;
 use crate::outbound::retry::RetryBudget;
 
 /// The limit for connecting, with all handshakes. It is a resolver's default too.
@@ -117,8 +118,12 @@ fn application_tls(
 fn addresses(group: &EndpointGroup, is_mixed: bool, context: &RouteContext) -> (Way, Vec<String>) {
     let (way, port) = match &group.mesh {
         Some(mesh) => {
-            let port = Some(group.port).filter(|port| *port != mesh.main_port);
-            (Way::Mesh(context.egress.identity_of(&mesh.service), port), mesh.inbound_port)
+            let access = MeshAccess {
+                id: context.egress.identity_of(&mesh.service),
+                named: Some(group.port).filter(|port| *port != mesh.main_port),
+                direct: mesh.is_redirected.then_some(DirectPort::assumed(group.port)),
+            };
+            (Way::Mesh(access), mesh.inbound_port)
         }
         None => (Way::Plain { is_mixed }, group.port),
     };

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
-use lictor_agent_core::proxy::plans::{defaults_to_round_robin, registration};
+use lictor_agent_core::proxy::plans::{defaults_to_round_robin, is_inbound_port_only, registration};
 use lictor_identity::SpiffeId;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::transport::Boxed;
@@ -77,9 +77,10 @@ impl RouteContext {
         })
     }
 
-    /// Selects the balancer that `proxy`, a registration merged with `proxy-defaults`, sets for backends without a policy.
+    /// Applies the default balancer and the choice of ports of `proxy`, a registration merged with `proxy-defaults`.
     #[doc(hidden)]
-    pub fn select_balancer(&self, proxy: &NodeService) {
+    pub fn apply_defaults(&self, proxy: &NodeService) {
+        self.dialer().set_inbound_port_only(is_inbound_port_only(proxy));
         self.is_round_robin.store(defaults_to_round_robin(proxy), Ordering::Relaxed);
     }
 
@@ -89,7 +90,7 @@ impl RouteContext {
             let Ok(own) = self.on_demand.own_names().0.parse() else { return };
             let observe = |read: Read| match read.answer {
                 Answer::Completed(proxy) => {
-                    self.select_balancer(&proxy);
+                    self.apply_defaults(&proxy);
                     let settings = lictor_proxy_config::AccessLog::of(&proxy);
                     self.access_log.store(AccessLog::of(settings, self.access_log.load_full().as_ref()));
                 }

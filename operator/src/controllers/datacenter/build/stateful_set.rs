@@ -32,6 +32,7 @@ use crate::controllers::datacenter::validate::ValidationError;
 use crate::k8s::cluster;
 use crate::k8s::container::{BINARY, USER_ID, confined, field, key_exchange_variable, port};
 use crate::k8s::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, SERVERS_MAX, owned_metadata};
+use crate::k8s::pod_template::{UnknownFields, merged_with_unknown};
 use crate::settings::OperatorSettings;
 
 /// File mode of mounted Secrets: readable only by the owner and the servers' group.
@@ -129,7 +130,7 @@ pub(super) fn template(
     datacenter: &ConsulDatacenter,
     settings: &OperatorSettings,
     config_digest: String,
-) -> Result<PodTemplateSpec, ValidationError> {
+) -> Result<(PodTemplateSpec, Option<UnknownFields>), ValidationError> {
     let names = Names::new(datacenter);
     let annotations = [(CONFIG_DIGEST, config_digest.as_str()), NO_INJECTION];
     let annotations = Some(annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
@@ -138,8 +139,8 @@ pub(super) fn template(
         spec: Some(pod(datacenter, settings, &names)),
     };
     match &datacenter.spec.servers.pod_template {
-        Some(patch) => crate::k8s::pod_template::merged(&template, patch).map_err(ValidationError::InvalidPodTemplate),
-        None => Ok(template),
+        Some(patch) => merged_with_unknown(&template, patch).map_err(ValidationError::InvalidPodTemplate),
+        None => Ok((template, None)),
     }
 }
 

@@ -7,6 +7,7 @@ use super::cluster::{CORE, TestCluster};
 /// The reason and message of `Stalled` for this `spec.servers`. Nothing may have been created.
 async fn stall(servers: Value) -> String {
     let cluster = TestCluster::new(json!({ "servers": servers }));
+    cluster.api.refuse_field("/spec/template/spec/containers/0/imagePulPolicy");
     cluster.step().await;
     assert!(cluster.core("secrets/dc1-seal-key").is_null(), "{servers} was applied");
     let string = |field: &str| cluster.condition("Stalled")[field].as_str().expect("text").to_owned();
@@ -34,13 +35,21 @@ async fn pod_template_merges_lists_by_key() {
 }
 
 #[tokio::test]
+async fn field_of_a_newer_kubernetes_is_left_to_the_api_server() {
+    let patch = json!({ "spec": { "fieldOfALaterKubernetes": true } });
+    let cluster = TestCluster::ready(json!({ "servers": { "podTemplate": patch } })).await;
+
+    assert_eq!(cluster.pod_spec()["fieldOfALaterKubernetes"], true);
+}
+
+#[tokio::test]
 async fn invalid_pod_template_stalls_and_names_the_field() {
     let server = |field: &str, value: Value| json!({ "spec": { "containers": [{ "name": "server", field: value }] } });
     for (patch, message) in [
         (server("image", json!("x")), "spec.containers[server].image is set by the operator"),
         (server("args", json!([])), "spec.containers[server].args is set"),
         (server("env", json!([{ "name": "POD_IP", "value": "x" }])), "spec.containers[server].env[POD_IP] is set"),
-        (server("imagePulPolicy", json!("x")), "spec.containers[0].imagePulPolicy is not a field"),
+        (server("imagePulPolicy", json!("x")), "containers/0/imagePulPolicy"),
         (json!({ "spec": { "serviceAccountName": "x" } }), "spec.serviceAccountName is set"),
         (json!({ "spec": { "volumes": [{ "name": "tls", "emptyDir": {} }] } }), "spec.volumes[tls] is set"),
         (json!({ "spec": { "volumes": [{ "name": "data", "emptyDir": {} }] } }), "spec.volumes[data] is set"),

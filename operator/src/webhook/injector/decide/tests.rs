@@ -222,6 +222,7 @@ fn patch_puts_sidecar_first_with_released_flags_and_is_idempotent() {
                 "-service=web:8080",
                 "-upstream=api:9191",
                 "-upstream=db:9192:dc2",
+                "-drain-seconds=38",
             ])
         );
         assert_eq!(admitted.audience(), "lictor://consul/dc1");

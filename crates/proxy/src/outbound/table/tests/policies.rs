@@ -160,6 +160,6 @@ async fn proxy_defaults_select_round_robin_for_a_backend_outside_the_mesh() {
 
     let mut proxy = NodeService::new("api".parse().unwrap());
     proxy.proxy.config = serde_json::from_value(json!({"default_to_round_robin": true})).unwrap();
-    gateway.table.context.select_balancer(&proxy);
+    gateway.table.context.apply_defaults(&proxy);
     assert_eq!(calls_of_the_sick(4).await, 2);
 }

@@ -59,9 +59,33 @@ fn container_without_pre_stop_waits_for_the_drain() {
 #[test]
 fn drain_follows_the_grace_period() {
     for (grace, expected) in [(30, vec![]), (600, vec!["595"]), (10, vec!["8"]), (0, vec!["0"])] {
-        let admitted = Case::new().spec(json!({ "terminationGracePeriodSeconds": grace })).admit();
+        let case = Case::new().annotations(json!({ "lictor.dev/hold-shutdown": "false" }));
+        let admitted = case.spec(json!({ "terminationGracePeriodSeconds": grace })).admit();
         assert_eq!(admitted.flags("-drain-seconds"), expected);
+        assert_eq!(admitted.pod["spec"]["terminationGracePeriodSeconds"], grace);
     }
+}
+
+#[test]
+fn grace_period_grows_by_the_longest_wait_of_the_hook() {
+    for (grace, raised, hold) in [(30, 43, json!(12)), (600, 613, json!(12)), (10, 15, json!(4)), (0, 0, Value::Null)] {
+        let admitted = Case::new().spec(json!({ "terminationGracePeriodSeconds": grace })).admit();
+
+        assert_eq!(admitted.pod["spec"]["terminationGracePeriodSeconds"], raised);
+        assert_eq!(admitted.config()["holdSeconds"], hold);
+    }
+}
+
+#[test]
+fn resources_of_the_whole_pod_grow_by_the_sidecars_requests_once() {
+    let resources = json!({ "requests": { "cpu": "100m" }, "limits": { "cpu": "100m", "memory": "1Gi" } });
+    let case = Case::new().spec(json!({ "resources": resources }));
+    let case = case.annotations(json!({ "sidecar-proxy-cpu-request": "30m" }));
+
+    let pod = case.admit().pod;
+    let raised = &pod["spec"]["resources"];
+    assert_eq!([&raised["requests"]["cpu"], &raised["limits"]["cpu"]], ["130m"; 2]);
+    assert_eq!(Case { pod: pod.clone(), ..case }.admit().pod, pod);
 }
 
 #[test]

@@ -109,6 +109,21 @@ fn source_address_is_on_loopback_or_the_pods_own() {
 }
 
 #[test]
+fn callers_keep_their_addresses_by_the_annotation_or_else_by_the_datacenter() {
+    for (default, annotation, expected) in [
+        ("Pod", Value::Null, false),
+        ("Pod", json!("caller"), true),
+        ("Caller", Value::Null, true),
+        ("Caller", json!("pod"), false),
+    ] {
+        let case = Case::new().kubernetes_profile().datacenter(json!({ "sourceAddress": default }));
+        let admitted = case.annotations(json!({ "lictor.dev/source-address": annotation })).admit();
+
+        assert_eq!(admitted.pod.to_string().contains("restoresCallers"), expected, "{default}, {annotation}");
+    }
+}
+
+#[test]
 fn sidecar_of_a_pod_with_other_name_servers_gets_the_clusters() {
     let name_servers = vec!["10.96.0.10".parse().expect("an address")];
     OF_TEST.set(Some(Box::leak(Box::new(Cluster { name_servers, ..Cluster::default() }))));

@@ -103,7 +103,8 @@ fn injecting_an_injected_pod_gives_what_injecting_the_original_gives() {
         let mut pod = from.admit().pod;
         assert_eq!(Case { pod: pod.clone(), ..to.clone() }.admit().pod, to.admit().pod);
 
-        // Release 0.5.0 left no record.
+        // Release 0.5.0 left no record, and did not raise the grace period.
+        pod["spec"].as_object_mut().unwrap().remove("terminationGracePeriodSeconds");
         let sidecar = pod["spec"]["initContainers"].as_array_mut().unwrap().last_mut().unwrap();
         assert_eq!(sidecar["env"].as_array_mut().unwrap().pop().unwrap()["name"], "LICTOR_INJECTION");
         assert_eq!(Case { pod, ..to.clone() }.admit().pod, to.admit().pod);
