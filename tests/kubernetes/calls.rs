@@ -81,7 +81,7 @@ impl Harness {
         Ok(Job { name: name.to_owned(), node: from.node.clone(), running, output, pid_file })
     }
 
-    fn sample(&self, from: &Process, arguments: &[&str]) -> Outcome<String> {
+    pub(crate) fn sample(&self, from: &Process, arguments: &[&str]) -> Outcome<String> {
         self.run_in_pod(from, seconds(30), &[&["-m", "/sample"], arguments].concat())
     }
 }

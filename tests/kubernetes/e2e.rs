@@ -48,6 +48,7 @@ mod reports;
 mod routing;
 mod shop;
 mod sidecars;
+mod sockets;
 mod suite;
 mod teams;
 mod transparent;
@@ -575,8 +576,47 @@ fn twin() {
         phase("start", 400, twin::start),
         phase("helm-wait", 300, gitops::helm_waits_for_a_datacenter_that_says_why_it_cannot_start).full_only(),
         phase("seeds", 10_800, twin::mesh_does_as_well),
+        phase("sockets-start", 300, sockets::start),
+        phase("sockets", 3600, sockets::both_ends_observe_the_same),
     ];
     suite::run("twin", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn network() {
+    use applications::{network, notices};
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        phase("chart", 120, twin::chart),
+        phase("enforcer", 2100, sockets::enforcer::start_kube_router),
+        phase("sockets-start", 300, sockets::start),
+        phase("sockets", 3600, sockets::both_ends_observe_the_same),
+        phase("price", 900, sockets::price::measure).only_when_named(),
+        phase("start", 240, network::start),
+        phase("policies", 400, network::databases_serve_behind_their_policies),
+        phase("sentinel", 400, network::sentinel_fails_over),
+        phase("job", 240, network::job_waits_for_its_database),
+        phase("notices", 400, notices::each_has_its_fix),
+        phase("names", 200, network::names_resolve_during_an_upgrade),
+    ];
+    suite::run("network", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and the binary of release 0.6.0: see tests/kubernetes/README.md"]
+fn released_network() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("enforcer", 2100, sockets::enforcer::start_kube_router),
+        phase("start", 600, sockets::released::start),
+        phase("seeds", 3600, sockets::released::twin_finds_its_faults),
+        phase("upgrade", 1200, sockets::released::works_beside_new_sidecars),
+    ];
+    suite::run("released_network", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }
 
 #[test]

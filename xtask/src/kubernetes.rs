@@ -21,6 +21,8 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("short_adoption", "a Consul with one server and a node agent moves by the guide"),
     Suite::new("defaults", "four lines give mTLS, a running shop joins, and stored datacenters stay").full_only(),
     Suite::new("released_twin", "the same seeds find the faults of release 0.5.0").full_only().uses(&[V0_5_0]),
+    Suite::new("network", "under kube-router's policies, both ends of a call observe the same").full_only(),
+    Suite::new("released_network", "the same seeds find the faults of release 0.6.0").full_only().uses(&[V0_6_0]),
     Suite::new("sidecars", "a sidecar is upgraded, hangs and crashes, and its application goes on").full_only(),
     Suite::new("ports", "a pod with HTTP, gRPC, a database port and metrics, each with its callers").full_only(),
     Suite::new("applications", "PostgreSQL, MariaDB, etcd, Redis, nginx and ordinary manifests, unchanged").full_only(),

@@ -1,7 +1,7 @@
 //! Real servers: packages of Debian and conda-forge, unpacked into the cache and turned into images.
 //!
-//! An image holds the listed files at their usual paths, their libraries, and the machine's `/bin/sh`. Client binaries
-//! run from the cache, in the network namespace of a pod.
+//! An image holds the listed files at their usual paths, their libraries, and the machine's `sh` and `sleep`. Client
+//! binaries run from the cache, in the network namespace of a pod.
 
 use std::{
     fs,
@@ -60,6 +60,16 @@ pub(super) const ETCD: Server = Server { source: Source::Debian(debian::ETCD), f
 
 pub(super) const NGINX: Server = Server { source: Source::Debian(debian::NGINX), files: &[] };
 
+pub(super) const NETCAT: Server = Server {
+    source: Source::Debian(Package {
+        name: "netcat-openbsd",
+        suite: "bookworm",
+        program: "bin/nc.openbsd",
+        libraries: &["libbsd0", "libmd0"],
+    }),
+    files: &[],
+};
+
 pub(super) struct Server {
     source: Source,
     /// What the image needs besides the server's binary. A directory stands for its files, without subdirectories.
@@ -81,7 +91,8 @@ impl Server {
         let (root, binary) = self.source.install()?;
         let image = format!("ci.local/{}:test", binary.rsplit('/').next().unwrap_or_default());
         let mut arguments = Vec::from(["image-once", &image, "--env", &library_path(&root)].map(str::to_owned));
-        arguments.extend(["/bin/sh=/bin/sh".to_owned(), format!("{}=/etc/passwd", harness.write("passwd", PASSWD)?)]);
+        arguments.extend(["/bin/sh=/bin/sh", "/bin/sleep=/bin/sleep"].map(str::to_owned));
+        arguments.push(format!("{}=/etc/passwd", harness.write("passwd", PASSWD)?));
         for path in [binary.as_str()].iter().chain(self.files) {
             for file in files_at(&root, path)? {
                 arguments.push(format!("{}=/{}", root.join(&file).display(), file.display()));
