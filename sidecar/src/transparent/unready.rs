@@ -140,6 +140,8 @@ impl UnreadyServices {
 
         let next = match finding {
             Finding::Ready | Finding::Possible => State::Serving,
+            // The Service has got its first pod, which is not ready yet.
+            Finding::AwaitsPlan(_) if state() == State::Marked && self.is_active() => State::Marked,
             Finding::AwaitsRow | Finding::AwaitsPlan(_) if state() == State::Marked => State::Serving,
             Finding::AwaitsRow | Finding::AwaitsPlan(_) => state(),
             _ if !self.is_active() => State::Serving,

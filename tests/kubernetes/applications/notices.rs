@@ -14,8 +14,8 @@ use crate::{
 
 /// The reason of an Event, a part of its note, and a part of the finding of `doctor`.
 const NOTICES: [(&str, &str, &str); 6] = [
-    ("PlainCallersReset", "calls for the Ingress \"site\"", "Ingress shop/site"),
-    ("PlainCallersReset", "by a Prometheus without a sidecar", "port 9102"),
+    ("InjectionWarning", "calls for the Ingress \"site\"", "Ingress shop/site"),
+    ("InjectionWarning", "by a Prometheus without a sidecar", "port 9102"),
     ("MembersDenied", "{name: peers, action: allow}", "the calls between the pods of \"peers\""),
     ("IdentityShared", "deployment/toolbox and", "are both the service \"broker\""),
     ("NetworkPolicyIncomplete", "20200", "20200"),
