@@ -386,6 +386,8 @@ fn both_backends_restore_a_callers_address_only_for_the_sidecar() {
 
     for restore in [nftables::restore_callers, iptables::restore_callers] {
         let Some((pod, _peer)) = network() else { return };
+        // The application's reply is routed before its address is translated back.
+        pod.shell("ip route add default dev eth0");
         pod.run(ROOT, || apply(&config())).unwrap();
         assert!(!pod.run(PROXY_UID, || restores_callers(own)));
 

@@ -138,3 +138,35 @@ fn peek_offer(stream: &TcpStream) -> io::Result<Offer<Option<u16>>> {
         offer => offer,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn bytes_that_are_not_the_meshs_stay_readable() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+
+        for (opening, expected) in [
+            (&b""[..], FirstBytes::Silence),
+            (b"PING\r\n", FirstBytes::Other),
+            // The start of a TLS record, and a whole record that is no ClientHello.
+            (b"\x16\x03\x01\x02", FirstBytes::Other),
+            (b"\x16\x03\x01\x00\x04\x02\x00\x00\x00", FirstBytes::Other),
+        ] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            client.write_all(opening).await.unwrap();
+            let (accepted, _) = listener.accept().await.unwrap();
+            if !opening.is_empty() {
+                accepted.readable().await.unwrap();
+            }
+
+            let (mut accepted, first) = first_bytes(accepted, Duration::from_millis(20)).await.unwrap();
+            let mut received = vec![0; opening.len()];
+            timeout(Duration::from_secs(10), accepted.read_exact(&mut received)).await.unwrap().unwrap();
+            assert_eq!((first, &received[..]), (expected, opening));
+        }
+    }
+}

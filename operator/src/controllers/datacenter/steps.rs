@@ -34,7 +34,7 @@ pub(super) async fn run(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow, 
 
     // Step 4. A scale-in removes its pod through the StatefulSet, so its next step is decided first.
     let scaling = scale::next(pass);
-    apply_objects(pass, &keys, &scaling, outcome).await?;
+    proceed!(apply_objects(pass, &keys, &scaling, outcome).await?);
 
     // Steps 5 and 6: what the servers store.
     sync_acls(pass, &keys, outcome).await;
@@ -60,7 +60,7 @@ async fn apply_objects(
     keys: &Keys,
     scaling: &scale::Step,
     outcome: &mut Outcome,
-) -> Result<(), Error> {
+) -> Result<Flow, Error> {
     let Pass { context, datacenter, observed, observation, state, .. } = pass;
     let size = desired_size(pass, scaling);
     let bootstrap = Bootstrap {
@@ -74,7 +74,8 @@ async fn apply_objects(
     if desired.has_unknown_field
         && let Some(cause) = apply::rejection(pass, &desired.stateful_set).await?
     {
-        return Err(ValidationError::InvalidPodTemplate(cause).into());
+        outcome.validation_error = Some(ValidationError::InvalidPodTemplate(cause));
+        return Ok(Flow::Stop { reason: "the API server rejects the pod template" });
     }
 
     token_review::bind_servers(&context.client, &context.settings, &context.datacenters).await?;
@@ -90,7 +91,7 @@ async fn apply_objects(
     }
 
     outcome.conditions.push(volumes::expand(pass).await);
-    Ok(())
+    Ok(Flow::Continue(()))
 }
 
 /// How many servers the datacenter has after this reconcile, and which of their pods run.

@@ -1,4 +1,4 @@
-//! Tests of connections at the application's own ports, with and without the mesh's ClientHello.
+//! Tests of mTLS at the application's own ports.
 
 use super::*;
 
@@ -6,8 +6,7 @@ use super::*;
 const GUARDED_POD: &str = "127.0.1.7";
 
 impl Mesh {
-    /// The inbound side of `web`, which passes plain connections on to `application`.
-    fn redirected_inbound(&self, inbound_port: u16, application: &str) -> Arc<RedirectedInbound> {
+    fn redirected_inbound(&self, inbound_port: u16) -> Arc<RedirectedInbound> {
         let mut inbound = self.inbound.clone();
         inbound.ports.declared = [self.extra_port].into();
 
@@ -17,7 +16,7 @@ impl Mesh {
             connections: Connections::limited_to(10),
             counters: Arc::default(),
             tasks: self.tasks.clone(),
-            application: ip(application).into(),
+            application: ip(BY_MTLS).into(),
             logged: Mutex::default(),
         });
         RedirectedInbound::new([(inbound_port, Entrance::new(inbound))].into(), plain)
@@ -27,7 +26,7 @@ impl Mesh {
     async fn call_guarded(&self, named: u16, arrives_at: u16, inbound_port: u16) -> Option<String> {
         let listener = TcpListener::bind((ip(GUARDED_POD), named)).await.unwrap();
         let dialled = SocketAddr::new(ip(GUARDED_POD), arrives_at);
-        let serving = self.redirected_inbound(inbound_port, BY_MTLS).serve_with(listener, move |_| Some(dialled));
+        let serving = self.redirected_inbound(inbound_port).serve_with(listener, move |_| Some(dialled));
 
         let pod = MeshPod { address: ip(GUARDED_POD), ..self.pod(&[self.extra_port]) };
         self.servers.set_response(Query::PodAt(ip(GUARDED_POD)), Answer::Pod(Some(pod.clone())));
@@ -58,38 +57,8 @@ async fn caller_that_dials_one_port_and_names_another_is_reset() {
 }
 
 #[tokio::test]
-async fn client_hello_for_an_unknown_inbound_port_is_reset_in_permissive_mode_too() {
+async fn client_hello_for_an_unknown_inbound_port_is_reset() {
     let mesh = Mesh::start().await;
-    set_entry(&mesh.policy, ConfigKind::ProxyDefaults, "global", json!({"MutualTLSMode": "permissive"}));
 
     assert_eq!(mesh.call_guarded(mesh.web.port, mesh.web.port, 1).await, None);
-}
-
-#[tokio::test]
-async fn permissive_port_passes_other_bytes_on_unchanged_and_a_strict_one_passes_none() {
-    let mesh = Mesh::start().await;
-    let application = TcpListener::bind((ip(GUARDED_POD), 0)).await.unwrap();
-    let dialled = application.local_addr().unwrap();
-    let listener = TcpListener::bind((ip(GUARDED_POD), 0)).await.unwrap();
-    let redirected = listener.local_addr().unwrap();
-    mesh.tasks.spawn(mesh.redirected_inbound(1, GUARDED_POD).serve_with(listener, move |_| Some(dialled)));
-
-    // Nothing, plain text, the start of a TLS record, and a whole record that is no ClientHello.
-    let openings: [&[u8]; 4] = [b"", b"PING\r\n", b"\x16\x03\x01\x02", b"\x16\x03\x01\x00\x04\x02\x00\x00\x00"];
-    for opening in openings {
-        let mut client = TcpStream::connect(redirected).await.unwrap();
-        client.write_all(opening).await.unwrap();
-        assert_eq!(response(&mut client).await, None, "{opening:?}");
-    }
-
-    set_entry(&mesh.policy, ConfigKind::ProxyDefaults, "global", json!({"MutualTLSMode": "permissive"}));
-    for opening in openings {
-        let mut client = TcpStream::connect(redirected).await.unwrap();
-        client.write_all(opening).await.unwrap();
-
-        let (mut served, _) = timeout(LIMIT, application.accept()).await.unwrap().unwrap();
-        let mut received = vec![0; opening.len()];
-        timeout(LIMIT, served.read_exact(&mut received)).await.unwrap().unwrap();
-        assert_eq!(received, opening);
-    }
 }
