@@ -307,23 +307,26 @@ pub(crate) fn missing_ingress<'a>(
     missing
 }
 
-/// The policies of a transparent `pod` that admit its inbound port to callers whose ports they limit. Such a caller
-/// reaches every port of the pod there.
+/// The policies of `pod` that limit ports and yet admit an inbound port, at which a caller reaches every port of a meshed pod.
 #[doc(hidden)]
 pub fn bypassed_policies(policies: &[NetworkPolicy], pod: &Pod, namespace: &Namespace) -> Vec<String> {
     let cached = CachedPod::from(pod);
     let own = Endpoint::from_pod(pod, namespace);
     // Any other pod needs its inbound ports.
-    if cached.services.is_empty() || !cached.services.iter().all(|(_, main)| cached.redirects(*main)) {
-        return Vec::new();
-    }
+    let is_transparent = cached.services.iter().all(|(_, main)| cached.redirects(*main));
+    let own_services = if is_transparent { cached.services.len() } else { 0 };
 
     let limits_ports =
         |rule: &Rule<'_>| !rule.ports.is_empty() && rule.ports.iter().all(|listed| listed.port.is_some());
+    let admits_inbound = |policy: &NetworkPolicy, direction, services, callee| {
+        let isolation = Isolation::new([policy], &own, direction);
+        let mut limiting = isolation.rules.iter().filter(|rule| limits_ports(rule));
+        limiting.any(|rule| inbound_ports(services).any(|port| rule.has_port("TCP", port, callee)))
+    };
+
     let is_bypassed = |policy: &&NetworkPolicy| {
-        let ingress = Isolation::new([*policy], &own, Direction::Ingress);
-        let mut limiting = ingress.rules.iter().filter(|rule| limits_ports(rule));
-        limiting.any(|rule| inbound_ports(cached.services.len()).any(|port| rule.has_port("TCP", port, Some(&own))))
+        (own_services > 0 && admits_inbound(policy, Direction::Ingress, own_services, Some(&own)))
+            || admits_inbound(policy, Direction::Egress, 1, None)
     };
     policies.iter().filter(is_bypassed).map(ResourceExt::name_any).collect()
 }

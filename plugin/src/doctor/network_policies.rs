@@ -84,11 +84,11 @@ pub(super) fn findings<'a>(
     if !bypassed.is_empty() {
         let message = format!(
             "in {name}, the NetworkPolicy {} limits ports but admits the sidecar's inbound port, at which a caller in the \
-             mesh reaches all of them",
+             mesh reaches every port",
             some_of(bypassed)
         );
         let fix = "remove port 20000 from its rules, unless a mesh gateway, another datacenter, Envoy or a sidecar of an \
-                   earlier release calls these pods";
+                   earlier release takes part in these calls";
         checks.push(Check::warning(NAME, message, fix));
     }
     checks
@@ -118,7 +118,9 @@ mod tests {
 
         assert_eq!(report(admitting(json!([{"port": 8080}])), transparent()), "");
         assert_has(&report(admitting(json!([{"port": 8080}])), None), "- port: 20000");
-        assert_has(&report(admitting(json!([{"port": 8080, "endPort": 30000}])), transparent()), "reaches all of them");
+        assert_has(&report(admitting(json!([{"port": 8080, "endPort": 30000}])), transparent()), "reaches every port");
+        let egress = json!({"policyTypes": ["Egress"], "egress": [{"ports": [{"port": 8300, "endPort": 32767}]}]});
+        assert_has(&report(egress, transparent()), "reaches every port");
         assert_has(&report(json!({"policyTypes": ["Egress"]}), transparent()), "- port: 8300");
     }
 }

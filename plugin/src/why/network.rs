@@ -57,6 +57,7 @@ impl Trace<'_> {
         let is_inbound_only = self.is_inbound_port_only().await;
         let mut is_isolated = false;
         let mut blocked = Vec::new();
+        let mut detour = None;
 
         for (Observed { sidecar, .. }, port) in receivers {
             let callee = End::read(self.cluster, &sidecar.pod, &policies).await?;
@@ -79,6 +80,8 @@ impl Trace<'_> {
                 let message = format!("the NetworkPolicy {policy} admits no connection to port {dialled} of {sidecar}");
                 let reason = if is_direct { "" } else { ", which this call needs in place of the application's" };
                 blocked.push((message, format!("add a rule to its {} for port {dialled}{reason}", direction.field())));
+            } else if is_direct && blocking(dialled).is_some() {
+                detour = Some((dialled, inbound));
             }
         }
 
@@ -86,7 +89,8 @@ impl Trace<'_> {
         Ok(match blocked.into_iter().next() {
             Some((message, fix)) if is_total => Some(Check::failed(STEP, message, fix)),
             Some((message, fix)) => Some(Check::warning(STEP, message, fix)),
-            None => is_isolated.then(|| Check::ok(STEP, "the NetworkPolicies admit the call")),
+            None if is_isolated => Some(admitted(detour)),
+            None => None,
         })
     }
 
@@ -107,4 +111,12 @@ impl End {
         let policies = policies.get(name.as_str()).cloned().unwrap_or_default();
         Ok(Self { endpoint: Endpoint::from_pod(pod, &namespace), namespace: name, policies })
     }
+}
+
+/// `detour` has the application's port if a policy blocks that, and the inbound port that it admits.
+fn admitted(detour: Option<(u16, u16)>) -> Check {
+    let Some((port, inbound)) = detour else { return Check::ok(STEP, "the NetworkPolicies admit the call") };
+
+    let message = format!("a NetworkPolicy blocks port {port}, but the call passes at the inbound port {inbound}");
+    Check::warning(STEP, message, format!("to block the call, remove port {inbound} from the policy"))
 }

@@ -15,7 +15,7 @@ use lictor_proxy::telemetry::{count, spawn_connection};
 use lictor_runtime::AcceptFailures;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::plain::PlainInbound;
 
@@ -26,9 +26,16 @@ const PERMISSIVE_WAIT: Duration = Duration::from_millis(250);
 /// The same for a caller that was silent before, once per [`RECHECK_INTERVAL`]. Its address may have passed to a meshed pod.
 const RECHECK_WAIT: Duration = Duration::from_millis(5);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a silent caller is remembered after its last wait.
-const SILENT_MEMORY: Duration = Duration::from_secs(600);
-const SILENT_MAX: usize = 1024;
+/// The same at any port, for a caller that has used mTLS there. It allows for three lost packets.
+const MESHED_WAIT: Duration = Duration::from_secs(3);
+/// How long a ClientHello is still recognized while the application is silent too: a caller's default connect timeout.
+const LATE_LIMIT: Duration = Duration::from_secs(5);
+/// How long a caller is remembered after its last wait or handshake.
+const MEMORY_TIME: Duration = Duration::from_secs(600);
+const MEMORY_MAX: usize = 1024;
+
+/// A caller, and the port that it has dialled.
+type CallerKey = (IpAddr, u16);
 
 /// Serves the connections that the pod's rules redirect.
 pub(super) struct RedirectedInbound {
@@ -36,16 +43,21 @@ pub(super) struct RedirectedInbound {
     entrances: BTreeMap<u16, Entrance>,
     plain: Arc<PlainInbound>,
     unauthenticated: Unauthenticated,
-    silent: Mutex<SilentCallers>,
+    callers: Mutex<KnownCallers>,
 }
 
-/// The callers that have waited for the server to speak, each with the port that it has dialled and the time of that wait.
+/// What each caller did at its last connection, and when.
 #[derive(Default)]
-struct SilentCallers(BTreeMap<(IpAddr, u16), Instant>);
+struct KnownCallers {
+    /// It waited for the server to speak.
+    silent: BTreeMap<CallerKey, Instant>,
+    /// It sent the mesh's ClientHello.
+    meshed: BTreeMap<CallerKey, Instant>,
+}
 
 impl RedirectedInbound {
     pub(super) fn new(entrances: BTreeMap<u16, Entrance>, plain: Arc<PlainInbound>) -> Arc<Self> {
-        Arc::new(Self { entrances, plain, unauthenticated: Unauthenticated::default(), silent: Mutex::default() })
+        Arc::new(Self { entrances, plain, unauthenticated: Unauthenticated::default(), callers: Mutex::default() })
     }
 
     /// Accepts until cancelled. The kubelet stops the sidecar only after the application has exited.
@@ -92,55 +104,123 @@ impl RedirectedInbound {
         let Ok((stream, first)) = first_bytes(stream, wait).await else { return };
 
         if let FirstBytes::Mesh(inbound_port) = first {
-            self.silent.lock().0.remove(&key);
-            match self.entrances.get(&inbound_port) {
-                Some(entrance) => entrance.proxy(stream, caller, dialled.port(), permit).await,
-                // The caller expects the previous pod at this address.
-                None => count(&self.plain.counters.denied),
-            }
-            return;
+            return self.enter(stream, (caller, dialled), inbound_port, permit).await;
         }
 
-        if first == FirstBytes::Silence && [PERMISSIVE_WAIT, RECHECK_WAIT].contains(&wait) {
-            self.silent.lock().remember(key);
-        }
         drop(permit);
-        Box::pin(Arc::clone(&self.plain).admit(stream, caller, dialled)).await;
+        if self.plain.admits(caller, dialled) {
+            let waited = Some(wait).filter(|_| first == FirstBytes::Silence);
+            Box::pin(self.pass_on(stream, caller, dialled, waited)).await;
+        }
+    }
+
+    /// Hands a connection that begins with the mesh's ClientHello to the service of `inbound_port`.
+    async fn enter(
+        &self,
+        stream: TcpStream,
+        (caller, dialled): (SocketAddr, SocketAddr),
+        inbound_port: u16,
+        permit: ConnectionGuard,
+    ) {
+        self.callers.lock().remember_meshed((caller.ip(), dialled.port()));
+
+        match self.entrances.get(&inbound_port) {
+            Some(entrance) => entrance.proxy(stream, caller, dialled.port(), permit).await,
+            // The caller expects the previous pod at this address.
+            None => count(&self.plain.counters.denied),
+        }
+    }
+
+    /// Proxies an admitted connection without mTLS. `waited` is set if its caller has been silent for so long.
+    pub(super) async fn pass_on(
+        &self,
+        stream: TcpStream,
+        caller: SocketAddr,
+        dialled: SocketAddr,
+        waited: Option<Duration>,
+    ) {
+        let Some(application) = self.plain.connect(caller, dialled).await else { return };
+        let Some(waited) = waited else { return self.plain.carry(stream, application, caller, dialled).await };
+
+        // A lost packet or a CPU limit may only have delayed a ClientHello. Neither end notices this wait.
+        if caller_speaks_first(&stream, &application.0).await {
+            let Ok((stream, first)) = first_bytes(stream, MESHED_WAIT).await else { return };
+            let FirstBytes::Mesh(inbound_port) = first else {
+                return self.plain.carry(stream, application, caller, dialled).await;
+            };
+
+            drop(application);
+            return self.enter(stream, (caller, dialled), inbound_port, self.unauthenticated.acquire().await).await;
+        }
+
+        if !waited.is_zero() {
+            self.callers.lock().remember_silent((caller.ip(), dialled.port()));
+        }
+        self.plain.carry(stream, application, caller, dialled).await;
     }
 
     /// How long to wait for the first bytes of a caller at a port.
-    fn wait_for(&self, key: (IpAddr, u16)) -> Duration {
+    fn wait_for(&self, key: CallerKey) -> Duration {
         let policy = self.plain.policy.borrow();
+        let wait = self.callers.lock().wait_for(key);
 
         if !self.plain.allows(&policy, key.1) {
-            STRICT_WAIT
+            wait.max(STRICT_WAIT)
         } else if policy.is_inbound_port_only() {
             Duration::ZERO
         } else {
-            self.silent.lock().wait_for(key)
+            wait
         }
     }
 }
 
-impl SilentCallers {
-    fn wait_for(&self, key: (IpAddr, u16)) -> Duration {
-        match self.0.get(&key).map(Instant::elapsed) {
+impl KnownCallers {
+    /// The wait at a permissive port.
+    fn wait_for(&self, key: CallerKey) -> Duration {
+        if self.meshed.get(&key).is_some_and(|seen| seen.elapsed() < MEMORY_TIME) {
+            return MESHED_WAIT;
+        }
+
+        match self.silent.get(&key).map(Instant::elapsed) {
             Some(age) if age < RECHECK_INTERVAL => Duration::ZERO,
-            Some(age) if age < SILENT_MEMORY => RECHECK_WAIT,
+            Some(age) if age < MEMORY_TIME => RECHECK_WAIT,
             _ => PERMISSIVE_WAIT,
         }
     }
 
-    fn remember(&mut self, key: (IpAddr, u16)) {
-        if self.0.len() >= SILENT_MAX && !self.0.contains_key(&key) {
-            self.0.retain(|_, waited| waited.elapsed() < SILENT_MEMORY);
-            // Further callers wait at each connection.
-            if self.0.len() >= SILENT_MAX {
-                return;
-            }
-        }
+    fn remember_silent(&mut self, key: CallerKey) {
+        self.meshed.remove(&key);
+        remember(&mut self.silent, key);
+    }
 
-        self.0.insert(key, Instant::now());
+    fn remember_meshed(&mut self, key: CallerKey) {
+        self.silent.remove(&key);
+        remember(&mut self.meshed, key);
+    }
+}
+
+fn remember(callers: &mut BTreeMap<CallerKey, Instant>, key: CallerKey) {
+    if callers.len() >= MEMORY_MAX && !callers.contains_key(&key) {
+        callers.retain(|_, seen| seen.elapsed() < MEMORY_TIME);
+        // Further callers stay unknown.
+        if callers.len() >= MEMORY_MAX {
+            return;
+        }
+    }
+
+    callers.insert(key, Instant::now());
+}
+
+/// Whether `caller` sends or closes before `application` does, and within [`LATE_LIMIT`].
+async fn caller_speaks_first(caller: &TcpStream, application: &TcpStream) -> bool {
+    let mut from_caller = [0];
+    let mut from_application = [0];
+
+    tokio::select! {
+        biased;
+        _ = caller.peek(&mut from_caller) => true,
+        _ = application.peek(&mut from_application) => false,
+        () = sleep(LATE_LIMIT) => false,
     }
 }
 
@@ -150,22 +230,35 @@ mod tests {
 
     use super::*;
 
+    const KEY: CallerKey = (IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 7)), 3306);
+
     #[tokio::test(start_paused = true)]
     async fn silent_caller_waits_once_and_is_examined_again_briefly() {
-        let mut silent = SilentCallers::default();
-        let key = (IpAddr::from([10, 1, 0, 7]), 3306);
-        assert_eq!(silent.wait_for(key), PERMISSIVE_WAIT);
+        let mut known = KnownCallers::default();
+        assert_eq!(known.wait_for(KEY), PERMISSIVE_WAIT);
 
-        silent.remember(key);
-        assert_eq!([silent.wait_for(key), silent.wait_for((key.0, 80))], [Duration::ZERO, PERMISSIVE_WAIT]);
+        known.remember_silent(KEY);
+        assert_eq!([known.wait_for(KEY), known.wait_for((KEY.0, 80))], [Duration::ZERO, PERMISSIVE_WAIT]);
         advance(RECHECK_INTERVAL).await;
-        assert_eq!(silent.wait_for(key), RECHECK_WAIT);
-        advance(SILENT_MEMORY).await;
-        assert_eq!(silent.wait_for(key), PERMISSIVE_WAIT);
+        assert_eq!(known.wait_for(KEY), RECHECK_WAIT);
+        advance(MEMORY_TIME).await;
+        assert_eq!(known.wait_for(KEY), PERMISSIVE_WAIT);
 
         for port in 0..2000 {
-            silent.remember((key.0, port));
+            known.remember_silent((KEY.0, port));
         }
-        assert_eq!(silent.0.len(), SILENT_MAX);
+        assert_eq!(known.silent.len(), MEMORY_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn caller_that_has_used_mtls_gets_longer_until_it_is_silent() {
+        let mut known = KnownCallers::default();
+
+        known.remember_silent(KEY);
+        known.remember_meshed(KEY);
+        assert_eq!(known.wait_for(KEY), MESHED_WAIT);
+
+        known.remember_silent(KEY);
+        assert_eq!(known.wait_for(KEY), Duration::ZERO);
     }
 }

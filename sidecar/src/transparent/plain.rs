@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use lictor_proxy::inbound::ApplicationAddresses;
 use lictor_proxy::io::copy::End;
-use lictor_proxy::io::{Connections, socket};
+use lictor_proxy::io::{ConnectionGuard, Connections, socket};
 use lictor_proxy::telemetry::{Counters, EdgeMetrics, FailureCause, Rejection, count};
 use lictor_runtime::Tasks;
 use lictor_types::ServiceName;
@@ -45,10 +45,10 @@ pub(super) struct PlainInbound {
 }
 
 impl PlainInbound {
-    /// Proxies a connection without mTLS if its port is permissive, and else resets it.
-    pub(super) async fn admit(self: Arc<Self>, stream: TcpStream, caller: SocketAddr, dialled: SocketAddr) {
+    /// Whether a connection without mTLS may go on. Records one that may not.
+    pub(super) fn admits(&self, caller: SocketAddr, dialled: SocketAddr) -> bool {
         if self.allows(&self.policy.borrow(), dialled.port()) && is_pod_address(dialled.ip()) {
-            return self.proxy(stream, dialled).await;
+            return true;
         }
 
         count(&self.counters.denied);
@@ -60,6 +60,7 @@ impl PlainInbound {
             *logged = Some(Instant::now());
             tracing::info!(%caller, %dialled, "{STRICT}");
         }
+        false
     }
 
     /// A service's main port follows that service. Any other port needs all of the pod's services to be permissive.
@@ -69,28 +70,45 @@ impl PlainInbound {
         !self.services.is_empty() && deciding.all(|(service, _)| policy.is_permissive(service))
     }
 
-    pub(super) async fn proxy(self: Arc<Self>, mut stream: TcpStream, dialled: SocketAddr) {
-        socket::reset_on_drop(&stream);
-        // Fails only if the caller has already gone.
-        let Ok(caller) = stream.peer_addr() else { return };
-        let edge = self.edge(dialled.port());
-        let Some(_permit) = self.connections.enter() else {
-            edge.reject(Rejection::Full, &caller);
-            return count(&self.counters.full);
+    /// Connects to the application for an admitted caller. Records a failure.
+    pub(super) async fn connect(
+        &self,
+        caller: SocketAddr,
+        dialled: SocketAddr,
+    ) -> Option<(TcpStream, ConnectionGuard)> {
+        let Some(permit) = self.connections.enter() else {
+            self.edge(dialled.port()).reject(Rejection::Full, &caller);
+            count(&self.counters.full);
+            return None;
         };
-        // Keepalive is best-effort.
-        let _ = socket::prepare(&stream);
-        let mut application = match self.application.dial_as(caller.ip(), dialled, APPLICATION_LIMIT).await {
-            Ok(application) => application,
+
+        match self.application.dial_as(caller.ip(), dialled, APPLICATION_LIMIT).await {
+            Ok(application) => Some((application, permit)),
             Err(error) => {
                 count(&self.counters.unreachable);
                 let is_closed = error.kind() == std::io::ErrorKind::ConnectionRefused;
                 let cause = if is_closed { FailureCause::ClosedPort } else { FailureCause::Unreachable };
-                edge.reject(Rejection::Unreachable, &caller);
+                self.edge(dialled.port()).reject(Rejection::Unreachable, &caller);
                 self.counters.failures.record("", Some(caller.ip()), dialled.port(), cause, &error);
-                return tracing::debug!(%dialled, %error, "failed to connect to the application");
+                tracing::debug!(%dialled, %error, "failed to connect to the application");
+                None
             }
-        };
+        }
+    }
+
+    /// Copies between `stream` and the result of [`Self::connect`].
+    pub(super) async fn carry(
+        &self,
+        mut stream: TcpStream,
+        (mut application, _permit): (TcpStream, ConnectionGuard),
+        caller: SocketAddr,
+        dialled: SocketAddr,
+    ) {
+        socket::reset_on_drop(&stream);
+        // Keepalive is best-effort.
+        let _ = socket::prepare(&stream);
+
+        let edge = self.edge(dialled.port());
         count(&self.counters.plaintext);
         let (mut connection, mut policy, mut is_denied) = (edge.open_tcp(Some(caller)), self.policy.clone(), false);
         let cut = async {

@@ -370,8 +370,10 @@ async fn permissive_follows_the_entries_and_going_strict_closes_connections() {
     set(ConfigKind::ServiceDefaults, "admin", "strict");
     assert_eq!(allowed(), [true, false, false]);
 
-    let (mut client, accepted, _) = connection().await;
-    tasks.spawn_to_end(Arc::clone(&inbound).proxy(accepted, SocketAddr::new(ip(POD), port)));
+    let (mut client, accepted, caller) = connection().await;
+    let (carrier, dialled) = (Arc::clone(&inbound), SocketAddr::new(ip(POD), port));
+    let application = inbound.connect(caller, dialled).await.unwrap();
+    tasks.spawn_to_end(async move { carrier.carry(accepted, application, caller, dialled).await });
     assert_eq!(response(&mut client).await, Some(format!("{POD}:{port}")));
     assert_eq!(inbound.counters.plaintext.load(Ordering::Relaxed), 1);
     set(ConfigKind::ProxyDefaults, "global", "strict");

@@ -32,6 +32,7 @@ pub(crate) fn run<'a>(calls: impl Iterator<Item = &'a str>) {
     });
 }
 
+#[expect(clippy::disallowed_methods, reason = "the samples resolve names as ordinary applications do")]
 fn observe(id: &str, address: &str, protocol: &str, [first, second]: [&str; 2]) -> String {
     let Some(resolved) = address.to_socket_addrs().ok().and_then(|mut addresses| addresses.next()) else {
         return "connect=unresolved".to_owned();

@@ -12,12 +12,12 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::io::workers::Workers;
 
-/// Idle time before the first keepalive probe.
-const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
+/// Idle time before the first keepalive probe. A pod's connection tracking forgets a half-closed connection after 60 s.
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(45);
 /// Interval between keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Unanswered probes before the connection is dropped. A dead peer is detected within two minutes.
-const KEEPALIVE_TRIES: u32 = 4;
+const KEEPALIVE_TRIES: u32 = 5;
 /// How long one address of a name gets before the next is dialled too, as RFC 8305 advises.
 const STAGGER: Duration = Duration::from_millis(250);
 /// The most bytes that a socket queues beyond those in flight. The kernel would take megabytes for a slow reader,

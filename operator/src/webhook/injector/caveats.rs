@@ -36,13 +36,15 @@ pub(super) fn unprotected_ports(spec: &PodSpec, selecting: &[&CachedService]) ->
 }
 
 /// Names the init containers that wait for a TCP connection which the sidecar accepts at once.
-pub(super) fn idle_waits(spec: &PodSpec, rules: &RedirectConfig) -> Vec<String> {
+/// `headless` has the namespace's headless Services, whose names resolve to pods.
+pub(super) fn idle_waits(spec: &PodSpec, rules: &RedirectConfig, headless: &[&str]) -> Vec<String> {
     let mut warnings = Vec::new();
     for container in init_containers(spec) {
         let words = words(container);
         let is_redirected = |port: Option<u16>| port.is_none_or(|port| !rules.exclude_outbound_ports.contains(&port));
         // The sidecar refuses a connection only to a Service whose name it has resolved.
-        let is_refused = |host: &str| rules.dns_port.is_some() && may_be_service(host);
+        let names_a_pod = |host: &str| host.split('.').take(2).any(|label| headless.contains(&label));
+        let is_refused = |host: &str| rules.dns_port.is_some() && may_be_service(host) && !names_a_pod(host);
 
         if let Some((host, _)) =
             awaited(&words).into_iter().find(|(host, port)| is_redirected(*port) && !is_refused(host))
@@ -102,7 +104,10 @@ fn netcat_target(arguments: &[String]) -> Option<(&str, Option<u16>)> {
 
     while let Some(argument) = arguments.next() {
         if !argument.starts_with('-') {
-            return is_scan.then(|| (argument.as_str(), arguments.next().and_then(|port| port.parse().ok())));
+            let port = arguments.next().and_then(|port| port.parse().ok());
+            // Options may also follow the port.
+            is_scan |= arguments.take_while(|word| word.starts_with('-')).any(|word| word.contains('z'));
+            return is_scan.then_some((argument.as_str(), port));
         }
 
         is_scan |= argument.contains('z');
@@ -139,7 +144,7 @@ mod tests {
             let env = json!([{"name": "DB", "value": "db.example.com"}]);
             let container = json!({"name": "wait", "command": ["sh", "-c", script], "env": env});
             let spec = serde_json::from_value(json!({"containers": [], "initContainers": [container]})).unwrap();
-            !idle_waits(&spec, rules).is_empty()
+            !idle_waits(&spec, rules, &["members"]).is_empty()
         };
 
         for (script, expected) in [
@@ -149,6 +154,8 @@ mod tests {
             ("while ! /bin/nc -vzw 2 \"${DB}\" 5432; do sleep 1; done", true),
             ("until nc -z $DB_SERVICE_HOST 5432; do sleep 1; done", true),
             ("until nc -z db.example.com 3306; do sleep 1; done", false),
+            ("until nc 10.0.0.7 5432 -v -z; do sleep 1; done", true),
+            ("until nc -z zk-0.members 2181; do sleep 1; done", true),
             ("echo PING | nc db.example.com 6379", false),
             ("until echo > /dev/tcp/db.example.com/5432; do sleep 1; done", true),
             ("./wait-for-it.sh -t 0 db.example.com:5432", true),

@@ -71,9 +71,11 @@ pub(super) fn configure(
         rules.dns_port = rules.dns_port.map(|default| injection.config.dns_port.unwrap_or(default));
         rules.restores_callers = restores_callers;
 
-        for warning in
-            caveats::unprotected_ports(spec, &callers.selecting).into_iter().chain(caveats::idle_waits(spec, &rules))
-        {
+        // Without `publishNotReadyAddresses`, a headless Service's name does not resolve until a pod is ready.
+        let headless = context.services.iter().filter(|service| service.is_headless && service.publishes_not_ready);
+        let idle_waits =
+            caveats::idle_waits(spec, &rules, &Vec::from_iter(headless.map(|service| service.name.as_str())));
+        for warning in caveats::unprotected_ports(spec, &callers.selecting).into_iter().chain(idle_waits) {
             annotations.warn(warning);
         }
         injection.redirect = Some(rules);

@@ -1,7 +1,7 @@
 //! The metrics listener: the sidecar's metrics, followed by the application's.
 //!
 //! Invariants
-//! - The application gets the scraper's parameters and headers, and its response is passed on unchanged.
+//! - The listener has no authentication, so the application gets only a GET with the scraper's parameters and a few headers.
 //! - Where the listener replaces the pod's own scrape, that fails whenever it would have failed without the sidecar.
 
 mod formats;
@@ -14,8 +14,8 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
 use hyper::header::{
-    ACCEPT_ENCODING, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, TE,
-    TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, LOCATION, TE, TRANSFER_ENCODING,
+    UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Request, Response, StatusCode};
@@ -33,6 +33,9 @@ pub(super) const SCRAPE_LIMIT: Duration = Duration::from_secs(120);
 const OPTIONAL_LIMIT: Duration = Duration::from_secs(8);
 /// Prometheus announces its timeout in this header.
 const TIMEOUT_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
+/// Any other header could forge an identity. The sidecar's own metrics could not precede a compressed body either.
+const FORWARDED_HEADERS: [&str; 4] = ["accept", "authorization", "user-agent", TIMEOUT_HEADER];
+const REDIRECTS_MAX: usize = 5;
 
 const APPLICATION_UP: Family =
     Family::new("lictor_sidecar_application_metrics_up", "Whether this scrape includes the application's metrics.");
@@ -73,25 +76,39 @@ impl Health {
     }
 
     /// Sends the scraper's `request` to `path` of the application. The response's body is streamed.
-    async fn scrape_application(&self, port: u16, path: &str, mut request: Parts) -> io::Result<Response<Incoming>> {
+    async fn scrape_application(&self, port: u16, path: &str, request: Parts) -> io::Result<Response<Incoming>> {
         let separator = if path.contains('?') { '&' } else { '?' };
-        let target = request.uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}{separator}{query}"));
-        request.uri = target.parse().map_err(io::Error::other)?;
+        let mut target =
+            request.uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}{separator}{query}"));
 
+        // The scraper would follow a redirect to the application's port, and be reset there.
+        for _ in 0..=REDIRECTS_MAX {
+            let (response, host) = self.get(port, &target, &request.headers).await?;
+            match own_redirect(&response, &host, &target) {
+                Some(next) => target = next,
+                None => return Ok(response),
+            }
+        }
+        Err(io::Error::other(format!("more than {REDIRECTS_MAX} redirects")))
+    }
+
+    /// Returns the response, and the `Host` of the request.
+    async fn get(&self, port: u16, target: &str, headers: &HeaderMap) -> io::Result<(Response<Incoming>, String)> {
         let socket = self.pod.application.dial(port, Reach::All, OPTIONAL_LIMIT).await?;
-        let host = HeaderValue::try_from(socket.peer_addr()?.to_string()).map_err(io::Error::other)?;
-        remove_hop_headers(&mut request.headers);
-        // The sidecar's own metrics cannot precede a compressed body.
-        request.headers.remove(ACCEPT_ENCODING);
-        request.headers.remove(CONTENT_LENGTH);
-        request.headers.insert(HOST, host);
+        let host = socket.peer_addr()?.to_string();
+
+        let mut request = Request::get(target).header(HOST, &host);
+        for (name, value) in headers.iter().filter(|(name, _)| FORWARDED_HEADERS.contains(&name.as_str())) {
+            request = request.header(name, value);
+        }
+        let request = request.body(Empty::<Bytes>::new()).map_err(io::Error::other)?;
 
         let (mut sender, connection) = one_shot::handshake(Box::new(socket)).await.map_err(io::Error::other)?;
         // The connection closes once the response has been read or dropped.
         self.tasks.spawn(async move {
             let _closed_either_way = timeout(SCRAPE_LIMIT, connection.run()).await;
         });
-        sender.send_request(Request::from_parts(request, Empty::<Bytes>::new())).await.map_err(io::Error::other)
+        Ok((sender.send_request(request).await.map_err(io::Error::other)?, host))
     }
 
     /// Puts the sidecar's metrics before the application's, in the format that the application has chosen.
@@ -149,4 +166,48 @@ fn remove_hop_headers(headers: &mut HeaderMap) {
 
 fn announced_timeout(headers: &HeaderMap) -> Option<Duration> {
     Duration::try_from_secs_f64(headers.get(TIMEOUT_HEADER)?.to_str().ok()?.parse().ok()?).ok()
+}
+
+/// The target to which `response` redirects a request for `target`, if that is at the same `host`.
+fn own_redirect<B>(response: &Response<B>, host: &str, target: &str) -> Option<String> {
+    if !response.status().is_redirection() {
+        return None;
+    }
+    let location = response.headers().get(LOCATION)?.to_str().ok()?;
+
+    if let Some((_, rest)) = location.split_once("//").filter(|(scheme, _)| ["http:", ""].contains(scheme)) {
+        return rest.strip_prefix(host).filter(|path| path.starts_with('/')).map(str::to_owned);
+    }
+    if location.starts_with('/') {
+        return Some(location.to_owned());
+    }
+    // Another scheme.
+    if location.split(['/', '?']).next()?.contains(':') {
+        return None;
+    }
+
+    let (directory, _) = target.split('?').next()?.rsplit_once('/')?;
+    Some(format!("{directory}/{location}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_redirect_within_the_application_is_followed() {
+        for (status, location, expected) in [
+            (307, "http://10.1.0.7:8000/app/metrics/?a=1", Some("/app/metrics/?a=1")),
+            (301, "/other", Some("/other")),
+            (302, "metrics/", Some("/app/metrics/")),
+            (302, "http://10.1.0.7:80001/metrics", None),
+            (302, "//login.example.com/", None),
+            (302, "https://10.1.0.7:8000/metrics", None),
+            (201, "/other", None),
+        ] {
+            let response = Response::builder().status(status).header(LOCATION, location).body(()).unwrap();
+
+            assert_eq!(own_redirect(&response, "10.1.0.7:8000", "/app/metrics?a=/").as_deref(), expected, "{location}");
+        }
+    }
 }
