@@ -78,8 +78,11 @@ impl<'a> Side<'a> {
             let mesh = manifests::config("Mesh", DATACENTER, "mesh", json!({"allowEnablingPermissiveMutualTLS": true}));
             let mode = manifests::config("ServiceDefaults", &home, PERMISSIVE, json!({"mutualTLSMode": "permissive"}));
             self.harness.apply_config([mesh])?;
-            let far = format!("{FAR}.{}", self.namespace(FAR));
-            self.harness.apply_config(WITNESSES.map(|name| manifests::allow(&home, name, &[NEAR, &far])))?;
+            self.harness.apply_config(WITNESSES.map(|name| {
+                let mut intentions = manifests::allow(&home, name, &[NEAR, FAR]);
+                intentions["spec"]["sources"][1]["namespace"] = self.namespace(FAR).into();
+                intentions
+            }))?;
             self.harness.apply_config([mode])?;
         }
         self.wait_until_ready()
