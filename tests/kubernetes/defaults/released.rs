@@ -133,7 +133,7 @@ pub(crate) fn servers_keep_their_revision(fixture: &Fixture) -> Outcome {
 
 fn new_datacenter_has_the_new_defaults(harness: &Harness) -> Outcome {
     let spec = dry_run(harness, &manifest(V1, "new"))?;
-    if spec["profile"] != "Kubernetes" || spec["membership"] != "Label" {
+    if spec["profile"] != "Kubernetes" || spec["membership"] != "Label" || spec["sourceAddress"] != "Caller" {
         return Err(format!("a new datacenter of {V1} has the spec {spec}"));
     }
 
@@ -220,7 +220,8 @@ fn to_json(harness: &Harness, yaml: &str) -> Outcome<Value> {
 /// `after` may only add defaults to `before`, and those must be the ones that it had in effect.
 fn require_same_meaning(what: &str, before: &Value, after: &Value) -> Outcome {
     let profile = before["profile"].as_str().unwrap_or("Lictor");
-    if contains(after, before) && after["profile"] == profile && after["membership"] == "Listed" {
+    let has_old_defaults = after["membership"] == "Listed" && after["sourceAddress"] == "Pod";
+    if contains(after, before) && after["profile"] == profile && has_old_defaults {
         return Ok(());
     }
     Err(format!("the spec of {what} was {before}, and is {after}"))
