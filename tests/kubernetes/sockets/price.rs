@@ -1,10 +1,8 @@
 //! Measures what mTLS at the application's port and the caller's address cost. It asserts no limit.
 //!
-//! Each value is the CPU time of the called pod and of the caller's sidecar, as the median of alternating rounds.
+//! Each value is the CPU time of the calling and the called pod. Short turns alternate, so that all variants share the machine's noise.
 
-use std::collections::BTreeMap;
-
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::side::{DATACENTER, NEAR, Side};
 use crate::{
@@ -14,113 +12,127 @@ use crate::{
     manifests, seconds,
 };
 
-const ROUNDS: usize = 7;
-const CONNECTIONS: u32 = 2000;
-/// The calls of a transfer, and the bytes that each sends and receives.
-const TRANSFER: (u32, u32) = (25, 4_000_000);
+const TURNS: u32 = 24;
+/// The connections of one turn.
+const CONNECTIONS: u32 = 200;
+/// The calls of a turn's transfer, and the bytes that each sends and receives.
+const TRANSFER: (u32, u32) = (2, 4_000_000);
 /// The unit of the times in `/proc/PID/stat`.
 const TICK_MICROSECONDS: f64 = 10_000.0;
-/// Each is the name of a witness, and its `lictor.dev/source-address`.
-const SOURCES: [&str; 2] = ["pod", "caller"];
+
+/// The called pod of one variant.
+struct Callee {
+    name: &'static str,
+    cluster_ip: String,
+    /// The files `/proc/PID/stat` of its containers, and of the caller's.
+    stat_files: Vec<String>,
+}
 
 pub(crate) fn measure(Fixture { harness, .. }: &Fixture) -> Outcome {
-    let home = Side::meshed(harness).namespace(NEAR);
-    deploy(harness, &home)?;
-    let caller = harness.process_of(&home, NEAR)?;
-    let mut samples: BTreeMap<String, Vec<f64>> = BTreeMap::new();
+    let source = "lictor.dev/source-address";
+    // mTLS for an excluded port goes to the inbound port.
+    let excluded = json!({source: "pod", "lictor.dev/transparent-proxy-exclude-inbound-ports": "7000,8080"});
+    let callees = [
+        Callee::deploy(harness, "inbound-port", excluded)?,
+        Callee::deploy(harness, "own-port", json!({source: "pod"}))?,
+        Callee::deploy(harness, "callers-address", json!({source: "caller"}))?,
+    ];
+    let caller = harness.process_of(&Side::meshed(harness).namespace(NEAR), NEAR)?;
 
-    for _ in 0..ROUNDS {
-        for is_reused in [true, false] {
-            for (source, is_inbound_only) in [("pod", true), ("pod", false), ("caller", false)] {
-                let config = json!({"inbound_port_only": is_inbound_only, "disable_connection_reuse": !is_reused});
-                let defaults = manifests::config("ProxyDefaults", DATACENTER, "global", json!({"config": config}));
-                harness.apply_config([defaults])?;
+    for is_reused in [false, true] {
+        let spec = json!({"config": {"disable_connection_reuse": !is_reused}});
+        harness.apply_config([manifests::config("ProxyDefaults", DATACENTER, "global", spec)])?;
 
-                connect(harness, &caller, source, CONNECTIONS / 10)?;
-                let time = microseconds(harness, &home, source, || connect(harness, &caller, source, CONNECTIONS))?;
-                let name = format!("µs per new connection, address {source}, {config}");
-                samples.entry(name).or_default().push(time / f64::from(CONNECTIONS));
-            }
-        }
+        let unit = format!("µs per new connection, reuse {is_reused}");
+        compare(harness, &callees, (&unit, f64::from(CONNECTIONS)), |callee| callee.connect(harness, &caller))?;
+    }
 
-        for source in SOURCES {
-            let time = microseconds(harness, &home, source, || transfer(harness, &caller, source))?;
-            let gigabytes = f64::from(2 * TRANSFER.0 * TRANSFER.1) / 1e9;
-            samples.entry(format!("ms per GB, address {source}")).or_default().push(time / 1000.0 / gigabytes);
+    let megabytes = f64::from(2 * TRANSFER.0 * TRANSFER.1) / 1e6;
+    compare(harness, &callees, ("ms per GB", megabytes), |callee| callee.transfer(harness, &caller))
+}
+
+/// Logs the mean time of `turn` for each callee, divided by the `amount` of its work.
+fn compare(
+    harness: &Harness,
+    callees: &[Callee],
+    (unit, amount): (&str, f64),
+    turn: impl Fn(&Callee) -> Outcome,
+) -> Outcome {
+    callees.iter().try_for_each(&turn)?;
+
+    let mut totals = vec![0.0; callees.len()];
+    for _ in 0..TURNS {
+        for (callee, total) in callees.iter().zip(&mut totals) {
+            let before = callee.microseconds(harness)?;
+            turn(callee)?;
+            *total += callee.microseconds(harness)? - before;
         }
     }
 
-    for (name, mut values) in samples {
-        values.sort_by(f64::total_cmp);
-        let [least, median, most] = [0, ROUNDS / 2, ROUNDS - 1].map(|at| values[at]);
-        harness.log(&format!("summary: {name}: {median:.0} ({least:.0} to {most:.0})"));
+    for (callee, total) in callees.iter().zip(totals) {
+        harness.log(&format!("summary: {unit}: {}: {:.0}", callee.name, total / f64::from(TURNS) / amount));
     }
     Ok(())
 }
 
-fn deploy(harness: &Harness, home: &str) -> Outcome {
-    for source in SOURCES {
-        let mut witness = Side::meshed(harness).witness(source, 5);
-        witness["spec"]["template"]["metadata"]["annotations"] = json!({"lictor.dev/source-address": source});
+impl Callee {
+    fn deploy(harness: &Harness, name: &'static str, annotations: Value) -> Outcome<Self> {
+        let side = Side::meshed(harness);
+        let home = &side.namespace(NEAR);
+        let mut witness = side.witness(name, 5);
+        witness["spec"]["template"]["metadata"]["annotations"] = annotations;
 
         // Neither port declares HTTP, so each connection of the caller is one to the application.
         let ports = json!([{"name": "requests", "port": 8080}, {"name": "stream", "port": 7000}]);
         let service =
-            manifests::object("v1", "Service", home, source, json!({"selector": {"app": source}, "ports": ports}));
-        let others = [manifests::service_account(home, source), manifests::allow(home, source, &["*"])];
+            manifests::object("v1", "Service", home, name, json!({"selector": {"app": name}, "ports": ports}));
+        let others = [manifests::service_account(home, name), manifests::allow(home, name, &["*"])];
         harness.apply(&manifests::list([service, witness].into_iter().chain(others)))?;
 
-        harness.wait_for_rollouts(home, &[&format!("deployment/{source}")])?;
-        harness.wait_for_response(
-            &harness.process_of(home, NEAR)?,
-            &format!("http://{source}:8080"),
-            "witness_total",
-        )?;
-    }
-    Ok(())
-}
+        harness.wait_for_rollouts(home, &[&format!("deployment/{name}")])?;
+        harness.wait_for_response(&harness.process_of(home, NEAR)?, &format!("http://{name}:8080"), "witness_total")?;
 
-/// The caller's sidecar also relays DNS, so this dials the ClusterIP.
-fn connect(harness: &Harness, caller: &Process, service: &str, count: u32) -> Outcome {
-    let home = Side::meshed(harness).namespace(NEAR);
-    let address = harness.kubectl(&["get", "service", "-n", &home, service, "-o=jsonpath={.spec.clusterIP}"])?;
-
-    let url = format!("http://{address}:8080");
-    let output = harness.sample(caller, &["load", &url, "--rate", "100000", "--count", &count.to_string()])?;
-    Tally::parse(&output).and_then(|calls| if calls.failed() == 0 { Ok(()) } else { Err(output) })
-}
-
-fn transfer(harness: &Harness, caller: &Process, service: &str) -> Outcome {
-    let call = format!("bulk {service}:7000 stream server {}", TRANSFER.1);
-    let mut arguments = ["--call", call.as_str()].repeat(TRANSFER.0 as usize);
-    arguments[0] = "observe";
-
-    let output = harness.sample(caller, &arguments)?;
-    if output.matches("intact=true").count() == TRANSFER.0 as usize { Ok(()) } else { Err(output) }
-}
-
-/// The CPU time that the pods of the caller and of `callee` use during `work`.
-fn microseconds(harness: &Harness, home: &str, callee: &str, work: impl FnOnce() -> Outcome) -> Outcome<f64> {
-    let mut files = Vec::new();
-    for app in [NEAR, callee] {
-        let pod = harness.pod(home, app)?;
-        let path = "-o=jsonpath={.status.initContainerStatuses[?(@.name=='lictor-sidecar')].containerID}";
-        let id = harness.kubectl(&["get", "pod", "-n", home, &pod.name, path])?;
-
-        files.push(format!("/proc/{}/stat", harness.process(&pod)?.pid));
-        let sidecar = Pod { container: id.trim_start_matches("containerd://").to_owned(), ..pod };
-        files.push(format!("/proc/{}/stat", harness.process(&sidecar)?.pid));
+        let cluster_ip = harness.kubectl(&["get", "service", "-n", home, name, "-o=jsonpath={.spec.clusterIP}"])?;
+        let stat_files = [stat_files(harness, home, NEAR)?, stat_files(harness, home, name)?].concat();
+        Ok(Self { name, cluster_ip, stat_files })
     }
 
-    let ticks = || {
-        let stats =
-            harness.run(seconds(10), &Vec::from_iter(["cat"].into_iter().chain(files.iter().map(String::as_str))))?;
+    /// The caller's sidecar also relays DNS, so this dials the ClusterIP.
+    fn connect(&self, harness: &Harness, caller: &Process) -> Outcome {
+        let url = format!("http://{}:8080", self.cluster_ip);
+        let output =
+            harness.sample(caller, &["load", &url, "--rate", "100000", "--count", &CONNECTIONS.to_string()])?;
+
+        if Tally::parse(&output)?.failed() == 0 { Ok(()) } else { Err(output) }
+    }
+
+    fn transfer(&self, harness: &Harness, caller: &Process) -> Outcome {
+        let call = format!("bulk {}:7000 stream server {}", self.cluster_ip, TRANSFER.1);
+        let mut arguments = ["--call", call.as_str()].repeat(TRANSFER.0 as usize);
+        arguments[0] = "observe";
+
+        let output = harness.sample(caller, &arguments)?;
+        if output.matches("intact=true").count() == TRANSFER.0 as usize { Ok(()) } else { Err(output) }
+    }
+
+    /// The CPU time of both pods so far.
+    fn microseconds(&self, harness: &Harness) -> Outcome<f64> {
+        let files = self.stat_files.iter().map(String::as_str);
+        let stats = harness.run(seconds(10), &Vec::from_iter(["cat"].into_iter().chain(files)))?;
+
         // The fields `utime` and `stime`.
-        let times = stats.lines().flat_map(|line| line.split(' ').skip(13).take(2));
-        times.map(|time| time.parse::<f64>().map_err(|_| stats.clone())).sum::<Outcome<f64>>()
-    };
+        let ticks = stats.lines().flat_map(|line| line.split(' ').skip(13).take(2));
+        ticks.map(|count| Ok(count.parse::<f64>().map_err(|_| stats.clone())? * TICK_MICROSECONDS)).sum()
+    }
+}
 
-    let before = ticks()?;
-    work()?;
-    Ok((ticks()? - before) * TICK_MICROSECONDS)
+/// The files of an app's container and of its sidecar.
+fn stat_files(harness: &Harness, namespace: &str, app: &str) -> Outcome<[String; 2]> {
+    let pod = harness.pod(namespace, app)?;
+    let path = "-o=jsonpath={.status.initContainerStatuses[?(@.name=='lictor-sidecar')].containerID}";
+    let id = harness.kubectl(&["get", "pod", "-n", namespace, &pod.name, path])?;
+
+    let application = harness.process(&pod)?;
+    let sidecar = harness.process(&Pod { container: id.trim_start_matches("containerd://").to_owned(), ..pod })?;
+    Ok([application, sidecar].map(|process| format!("/proc/{}/stat", process.pid)))
 }
