@@ -35,6 +35,7 @@ mod run;
 mod servers;
 mod slow_machines;
 mod state_hash;
+mod stopped_clock;
 mod streams;
 mod trace;
 mod watchers;

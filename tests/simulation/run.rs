@@ -22,6 +22,7 @@ use crate::faults::{Bias, CALM, Nemesis, within};
 use crate::history::History;
 use crate::network::Network;
 use crate::servers::{Launch, SERVERS, Servers, Shape};
+use crate::stopped_clock::StoppedClock;
 use crate::trace::Trace;
 use crate::watchers::Watcher;
 use crate::{checks, groups, invariants, locks, reach};
@@ -110,6 +111,7 @@ pub(crate) fn run(plan: Plan) -> Report {
 
 /// Runs a future on this thread in virtual time, which advances whenever all tasks are idle.
 pub(crate) fn on_simulated_time<T>(seed: u64, what: impl Future<Output = T>) -> T {
+    let _stopped = StoppedClock::new();
     seed_randomness(seed);
     let runtime = seeded_builder(seed)
         .enable_time()
