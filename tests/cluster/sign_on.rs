@@ -27,10 +27,12 @@ struct Mesh {
 impl Mesh {
     async fn start(provider_host: &str, variables: &[(&str, &str)]) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
+        // Without an agent token, the server's own coordinate updates are denied and logged, at random times.
+        let tokens = json!({"initial_management": ROOT, "agent": ROOT});
         let settings = json!({
             "server": true, "bootstrap_expect": 1, "data_dir": directory.path().join("data"),
             "audit_log": directory.path().join("audit"),
-            "acl": {"enabled": true, "default_policy": "deny", "tokens": {"initial_management": ROOT}},
+            "acl": {"enabled": true, "default_policy": "deny", "tokens": tokens},
         });
         let file = directory.path().join("server.json");
         std::fs::write(&file, settings.to_string()).expect("a file");
