@@ -99,6 +99,14 @@ impl Published {
         answered
     }
 
+    /// Frees the cached results of services that have changed or were deleted.
+    #[doc(hidden)]
+    pub fn sweep_caches(&self) {
+        for cache in [&self.cache, &self.redacted_cache] {
+            cache.sweep(|query| self.look(|store| store.index_of_service(query)));
+        }
+    }
+
     /// Replaces the state with one restored from a snapshot, and wakes all watches.
     pub fn replace(&self, store: Store) {
         self.cache.clear();

@@ -5,6 +5,7 @@
 //!   changes.
 //! - Only callers that may read every instance use the cache. Results for other callers are computed per request.
 //! - At most [`ROWS_MAX`] rows are cached, and the least recently used entries are evicted.
+//! - An entry that can no longer be served, such as a deleted service's, is removed by the next sweep.
 
 use std::collections::BTreeMap;
 
@@ -68,6 +69,20 @@ impl QueryCache {
         }
     }
 
+    /// Removes the entries that are older than `index_of` their query.
+    pub(crate) fn sweep(&self, index_of: impl Fn(&ServiceQuery) -> Index) {
+        // Readers need the lock, so the indexes are looked up and the rows are freed without it.
+        let cached: Vec<_> =
+            self.cache.lock().entries.iter().map(|(query, entry)| (query.clone(), entry.index)).collect();
+
+        for (query, index) in cached {
+            if index < index_of(&query) {
+                let removed = self.cache.lock().remove(&query, index);
+                drop(removed);
+            }
+        }
+    }
+
     /// Clears the cache when the state is replaced.
     pub(crate) fn clear(&self) {
         *self.cache.lock() = CacheState::default();
@@ -75,6 +90,15 @@ impl QueryCache {
 }
 
 impl CacheState {
+    /// Removes the entry of `query`, unless a newer one than at `index` has replaced it.
+    fn remove(&mut self, query: &ServiceQuery, index: Index) -> Option<CacheEntry> {
+        self.entries.get(query).filter(|entry| entry.index == index)?;
+
+        let entry = self.entries.remove(query)?;
+        self.rows -= entry.rows.len();
+        Some(entry)
+    }
+
     /// Removes the least recently used entries, but never the latest.
     fn evict(&mut self) {
         let mut by_use: Vec<_> = self.entries.values().map(|entry| (entry.used, entry.rows.len())).collect();
@@ -138,6 +162,19 @@ mod tests {
         cache.insert(&query("f"), Index(1), &rows(ROWS_MAX + 1));
         cache.insert(&query("g"), Index(1), &rows(0));
         assert!(cache.get(&query("f"), Index(1)).is_none() && cache.get(&query("g"), Index(1)).is_none());
+    }
+
+    #[test]
+    fn sweep_removes_only_the_entries_of_changed_services() {
+        let cache = QueryCache::default();
+        cache.insert(&query("deleted"), Index(7), &rows(3));
+        cache.insert(&query("web"), Index(7), &rows(2));
+
+        cache.sweep(|swept| Index(if *swept == query("deleted") { 8 } else { 7 }));
+
+        assert!(cache.get(&query("deleted"), Index(7)).is_none());
+        assert!(cache.get(&query("web"), Index(7)).is_some());
+        assert_eq!(cache.cache.lock().rows, 2);
     }
 
     #[test]

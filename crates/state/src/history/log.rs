@@ -15,8 +15,10 @@ use crate::tables::Key;
 
 /// Records are evicted in chunks of about this size. A clone of the state copies at most one chunk per writer.
 const CHUNK_BYTES: usize = 4096;
-/// Further writers share one queue.
+/// For a further writer, the idlest one gives up its queue.
 const WRITERS_MAX: usize = 1024;
+/// The queue with the records of the writers that gave up theirs.
+const SHARED: &str = "";
 /// How far back a repeated report is recognized.
 const RECENT_CHUNKS: usize = 64;
 
@@ -108,8 +110,10 @@ impl Log {
         let queue = match self.queues.get_mut(writer) {
             Some(queue) => queue,
             None => {
-                let key = if self.queues.len() < WRITERS_MAX { writer } else { "" };
-                self.queues.entry(key.into()).or_default()
+                if self.queues.len() > WRITERS_MAX {
+                    self.merge_idlest();
+                }
+                self.queues.entry(writer.into()).or_default()
             }
         };
         if queue.chunks.back().is_none_or(|it| it.day != day || it.records.len() >= CHUNK_BYTES) {
@@ -128,9 +132,25 @@ impl Log {
         }
     }
 
+    /// Moves the records of the writer that has been idle for the longest to the shared queue.
+    fn merge_idlest(&mut self) {
+        let age = |chunk: &Arc<Chunk>| (chunk.day, chunk.last);
+        let own_queues = self.queues.iter().filter(|(writer, _)| writer.as_str() != SHARED);
+        let Some((idlest, _)) = own_queues.min_by_key(|(_, queue)| queue.chunks.back().map(age)) else { return };
+        let Some(queue) = self.queues.remove(&idlest.clone()) else { return };
+
+        let shared = self.queues.entry(SHARED.into()).or_default();
+        shared.bytes += queue.bytes;
+        for chunk in queue.chunks {
+            // Eviction and expiry rely on the oldest chunks being first.
+            let (Ok(position) | Err(position)) = shared.chunks.binary_search_by_key(&age(&chunk), age);
+            shared.chunks.insert(position, chunk);
+        }
+    }
+
     /// Whether the last records of `writer` have one of the same object and time.
     pub(super) fn has_recent(&self, writer: &str, record: &Record<'_>) -> bool {
-        let queue = self.queues.get(writer).or_else(|| self.queues.get(""));
+        let queue = self.queues.get(writer).or_else(|| self.queues.get(SHARED));
         let chunks = queue.into_iter().flat_map(|queue| queue.chunks.iter().rev().take(RECENT_CHUNKS));
         let mut records =
             chunks.flat_map(|chunk| chunk.records()).filter_map(|(_, bytes)| minicbor::decode(bytes).ok());

@@ -123,6 +123,27 @@ fn busy_writer_evicts_only_its_own_records_and_age_the_rest() {
 }
 
 #[test]
+fn writer_after_a_thousand_idle_ones_has_a_queue_of_its_own() {
+    let mut driver = Driver::default();
+    driver.store.history.kv = Log::new(200_000, 30 * DAY_MILLIS);
+    for number in 0..1_030 {
+        driver.apply(&format!("job-{number}"), kv(KvVerb::Set, &format!("jobs/{number}")));
+    }
+
+    driver.apply("ann", kv(KvVerb::Set, "ann"));
+    for round in 0..5_000 {
+        driver.apply("busy", kv(KvVerb::Set, &format!("busy/{round}")));
+    }
+
+    assert!(driver.of("busy")[0].index > Index(2_000), "the budget has evicted records");
+    assert_eq!([driver.of("ann").len(), driver.of("job-0").len()], [1, 1]);
+
+    driver.time = 31 * DAY_MILLIS;
+    driver.apply("clock", Command::StateCompare);
+    assert_eq!(driver.store.history.kv.chunks().count(), 0);
+}
+
+#[test]
 fn snapshot_has_the_history_a_restore_erases_none_and_the_hash_ignores_it() {
     let mut driver = Driver::default();
     driver.apply("ann", intention("web", Action::Allow));
