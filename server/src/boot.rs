@@ -32,7 +32,7 @@ use lictor_types::autopilot::AutopilotConfig;
 use lictor_types::rpc::ServerAddress;
 use tokio::sync::watch;
 
-use crate::cert_expiry::{self, Expiries};
+use crate::cert_expiry::{self, Expiries, ServerCaLife};
 use crate::core::{Core, CoreDeps, CoreSettings};
 use crate::datacenter::ServerSettings;
 use crate::leader::Founding;
@@ -330,6 +330,7 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     if directory.cluster_id().is_some() {
         rpc_material.expect_mesh_roots();
     }
+    let server_ca = ServerCaLife::new(Arc::clone(&trust), Arc::clone(&rpc_material));
     let rpc_files = Arc::new(FilesInForce::from_pointee(config.rpc_tls.clone()));
     if material.is_of_files {
         follow_server_roots(Arc::clone(&rpc_files), Arc::clone(&trust), tasks);
@@ -369,7 +370,8 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     )
     .await?;
     crate::wan::gateways::start(&core.datacenter, wan_dialer, identity.member(), tasks);
-    cert_expiry::watch(&core.datacenter, expiries.clone(), tasks);
+    cert_expiry::watch(&core.datacenter, expiries.clone(), server_ca, tasks);
+    tasks.spawn(sweep_query_caches(Arc::clone(&core.datacenter.published)));
     report_key_exchanges(&core.datacenter.metrics(), Arc::clone(&rpc_material));
     if let Some(data) = config.data_dir.clone() {
         tasks.spawn(quarantine::note_others(Arc::clone(&core.datacenter), identity.node_name.clone(), data));
@@ -403,6 +405,15 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     let listeners = crate::peering::open_listeners(&core.datacenter, &agent, own, resolver, tasks).await?;
     let tasks = tasks.clone();
     Ok(Server { agent, doors: listeners, rpc, material: rpc_material, rpc_files, config_entries, core, tasks })
+}
+
+async fn sweep_query_caches(published: Arc<lictor_state::published::Published>) {
+    const INTERVAL: Duration = Duration::from_secs(30);
+
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        published.sweep_caches();
+    }
 }
 
 fn follow_server_roots(files: Arc<FilesInForce>, trust: Arc<RpcTrust>, tasks: &Tasks) {

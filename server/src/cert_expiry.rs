@@ -1,4 +1,4 @@
-//! Certificate expiry monitoring: warnings 30, 14, 7 and 1 days before expiry, and gauges.
+//! Expiry monitoring of certificates and reusable join tokens: warnings 30, 14, 7 and 1 days before expiry, and gauges.
 //!
 //! Motivated by the Fly.io outage of 22 October 2024, when a root that had gone unmonitored for years expired.
 //!
@@ -6,19 +6,21 @@
 //! - A threshold applies only in the last third of a certificate's lifetime, so certificates that are renewed routinely
 //!   cause no warnings.
 
+mod join_tokens;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use lictor_identity::{KeyedChain, certificate_facts};
+use lictor_identity::{KeyedChain, RpcMaterial, RpcTrust, certificate_facts};
 use lictor_runtime::Tasks;
 use lictor_runtime::metrics::Gauge;
 use parking_lot::Mutex;
 
 use crate::datacenter::ServerDatacenter;
 
-/// Interval between checks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Interval between checks. It is short because a machine that resumes or corrects its clock skips days at once.
+const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Warning thresholds, in days before expiry.
 const MARKS_DAYS: [u32; 4] = [30, 14, 7, 1];
@@ -49,7 +51,28 @@ fn remedy(what: &str, is_root_given: bool) -> &'static str {
         MESH_ROOT | MESH_INTERMEDIATE => {
             "the leader should have rotated it already; check `lictor connect ca status` and the leader's log"
         }
+        SERVER_CA => {
+            "replace that CA, because no certificate that it signs outlasts it; see \"Replace the server CA\" in the \
+             documentation for machines, or \"Rotate keys\" on Kubernetes"
+        }
         _ => "renew it before it expires",
+    }
+}
+
+/// Finds the CA of this server's current certificate.
+pub(crate) struct ServerCaLife {
+    trust: Arc<RpcTrust>,
+    material: Arc<RpcMaterial>,
+}
+
+impl ServerCaLife {
+    pub(crate) fn new(trust: Arc<RpcTrust>, material: Arc<RpcMaterial>) -> Self {
+        Self { trust, material }
+    }
+
+    fn current(&self) -> Option<Life> {
+        let (begin, end) = self.trust.validity_of_server_ca(&*self.material.own()?)?;
+        Some(Life { begin, end })
     }
 }
 
@@ -59,6 +82,8 @@ pub(crate) struct Expiries(Arc<Mutex<BTreeMap<&'static str, (Life, usize)>>>);
 
 /// The certificate on the server port.
 pub(crate) const RPC: &str = "internal RPC";
+/// The CA that has signed [`RPC`].
+const SERVER_CA: &str = "the server CA";
 /// The mesh's root.
 const MESH_ROOT: &str = "the mesh's root";
 /// The CA certificate that signs the mesh's leaf certificates.
@@ -95,28 +120,50 @@ impl Expiries {
             }
             *passed = passes;
         }
+
+        // Renewing a certificate that ends with its CA would gain nothing, so only the CA's warning applies.
+        let end_of = |what| tracked.get(what).map(|(life, _)| life.end);
+        if end_of(SERVER_CA).is_some_and(|end| end_of(RPC) >= Some(end)) {
+            due.retain(|(what, left)| *what != RPC || left.is_none());
+        }
+
         due
     }
 
-    /// Seconds until the RPC certificate expires. The mesh CA's gauges are read from the state store at scrape time.
-    fn gauge(&self, now: SystemTime) -> Option<Gauge> {
-        let value = match self.0.lock().get(RPC)?.0.end.duration_since(now) {
+    /// Seconds until a certificate expires. The mesh CA's gauges are read from the state store at scrape time.
+    fn gauge(&self, name: &'static str, what: &str, now: SystemTime) -> Option<Gauge> {
+        let value = match self.0.lock().get(what)?.0.end.duration_since(now) {
             Ok(left) => left.as_secs_f64(),
             Err(over) => -over.duration().as_secs_f64(),
         };
-        Some(Gauge { name: "agent.tls.cert.expiry", value })
+        Some(Gauge { name, value })
     }
 }
 
-/// Registers the expiry gauge, and checks the server's and the mesh CA's certificates until `tasks` stop.
-pub(crate) fn watch(datacenter: &Arc<ServerDatacenter>, expiries: Expiries, tasks: &Tasks) {
-    let (shown, clock) = (expiries.clone(), Arc::clone(&datacenter.clock));
-    datacenter.metrics().collect(move |gauges| gauges.extend(shown.gauge(clock.now())));
-    tasks.spawn(look(Arc::clone(datacenter), expiries));
+/// Registers the expiry gauges, and checks the certificates and the join tokens until `tasks` stop.
+pub(crate) fn watch(datacenter: &Arc<ServerDatacenter>, expiries: Expiries, server_ca: ServerCaLife, tasks: &Tasks) {
+    let shown = expiries.clone();
+    let clock = Arc::clone(&datacenter.clock);
+    let published = Arc::clone(&datacenter.published);
+    datacenter.metrics().collect(move |gauges| {
+        let now = clock.now();
+        gauges.extend(shown.gauge("agent.tls.cert.expiry", RPC, now));
+        gauges.extend(shown.gauge("agent.tls.ca.expiry", SERVER_CA, now));
+        gauges.extend(published.look(|store| join_tokens::gauge(store, now.into())));
+    });
+
+    tasks.spawn(look(Arc::clone(datacenter), expiries, server_ca));
 }
 
-async fn look(datacenter: Arc<ServerDatacenter>, expiries: Expiries) {
+async fn look(datacenter: Arc<ServerDatacenter>, expiries: Expiries, server_ca: ServerCaLife) {
+    let mut token_warnings = join_tokens::Warnings::default();
+
     loop {
+        token_warnings.log(&datacenter.published.load(), datacenter.clock.now().into());
+
+        if let Some(life) = server_ca.current() {
+            expiries.set(SERVER_CA, life);
+        }
         let mut is_root_given = false;
         if let Some(ca) = datacenter.published.load().authority() {
             is_root_given = ca.settings.as_ref().is_some_and(|it| it.root.is_some());
@@ -176,7 +223,19 @@ mod tests {
         assert_eq!(warnings(at(373)), 0, "14 days are no mark in a life of 20");
         assert_eq!(warnings(at(380)), 0, "nor are 7, which are more than a third");
         assert_eq!(warnings(at(385)), 1);
-        let gauge = expiries.gauge(at(387)).map(|it| (it.name, it.value));
+        let gauge = expiries.gauge("agent.tls.cert.expiry", RPC, at(387)).map(|it| (it.name, it.value));
         assert_eq!(gauge, Some(("agent.tls.cert.expiry", -86_400.0)));
+    }
+
+    #[test]
+    fn certificate_that_ends_with_its_ca_is_reported_as_the_ca() {
+        let expiries = Expiries::default();
+        expiries.set(SERVER_CA, Life { begin: at(0), end: at(1825) });
+        expiries.set(RPC, Life { begin: at(1460), end: at(1825) });
+        assert_eq!(expiries.due_warnings(at(1796)), [(SERVER_CA, Some(DAY * 29))]);
+
+        // The renewed certificate's short life does not silence the CA.
+        expiries.set(RPC, Life { begin: at(1796), end: at(1825) });
+        assert_eq!(expiries.due_warnings(at(1811)), [(SERVER_CA, Some(DAY * 14))]);
     }
 }

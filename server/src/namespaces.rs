@@ -149,7 +149,7 @@ fn catalog_verb(operation: &TransactionOperation) -> Option<RowVerb> {
 
 /// A pod's node is `POD.NAMESPACE`, and that namespace has claimed the pod's services. The claim distinguishes a pod
 /// from a machine with a dot in its name.
-fn namespace_of_token<'a>(store: &Store, token: &'a Token) -> Option<&'a str> {
+pub(crate) fn namespace_of_token<'a>(store: &Store, token: &'a Token) -> Option<&'a str> {
     let (_, namespace) = token.login_node.as_deref()?.rsplit_once('.')?;
     let mut owners = token.service_identities.iter().map(|identity| store.service_owner(&identity.service_name));
     owners.any(|owner| owner == Some(namespace)).then_some(namespace)

@@ -55,7 +55,10 @@ enum Kind {
 
 pub(super) fn run(flags: GatewayFlags) -> Result<Output, Failure> {
     let process = flags.member.process;
-    let (gateway, settings, pod) = settings(flags, &variable, &Host::of_this_machine())?;
+    let ca_file = flags.member.ca_file.clone();
+    let (gateway, settings, mut pod) = settings(flags, &variable, &Host::of_this_machine())?;
+    pod.ca_file = ca_file;
+
     process.run("gateway", settings, pod, async move |settings, pod, deps| {
         lictor_gateway::start(gateway, settings, pod, deps)
     })

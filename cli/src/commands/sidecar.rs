@@ -91,7 +91,7 @@ pub(super) struct MemberFlags {
     login_token_file: Option<PathBuf>,
     /// File with the server CA certificate. Defaults to the PEM in LICTOR_CA_PEM.
     #[arg(long, value_name = "FILE")]
-    ca_file: Option<PathBuf>,
+    pub(super) ca_file: Option<PathBuf>,
     /// Node name in the catalog. Defaults to POD.NAMESPACE, or the hostname outside Kubernetes.
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
@@ -239,8 +239,10 @@ pub(super) fn run(flags: SidecarFlags) -> Result<Output, Failure> {
         None => {}
     }
     let (process, source) = (flags.member.process, flags.source_address);
+    let ca_file = flags.member.ca_file.clone();
     let settings = settings(flags, &variable, &Host::of_this_machine())?;
     let mut pod = pod::settings(&variable)?;
+    pod.ca_file = ca_file;
     pod.config.source_address = source.or(pod.config.source_address);
     pod::add_link_local_address(&mut pod);
     pod::verify_redirection(&pod)?;

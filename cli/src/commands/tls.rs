@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use lictor_identity::peers::expiry_of;
 use lictor_identity::{HttpsCertificate, ServerCa, ServerCaRequest, ServerCertificateRequest};
 use lictor_runtime::{Clock, SystemClock};
 
@@ -189,12 +190,25 @@ fn create_certificate(flags: &CertFlags) -> Result<Output, Failure> {
         (&flags.directory.join(&certificate), &issued.chain_pem, Secrecy::Public),
         (&flags.directory.join(&key), &issued.key_pem, Secrecy::Secret),
     ])?;
+
+    let days = expiry_of(&issued.chain_pem).and_then(|end| end.duration_since(now).ok());
+    // Certificates count in whole seconds, so one that has its full lifetime may lack a fraction of a second.
+    let days = days.map(|left| (left.as_secs() + 1) / DAY).filter(|days| *days < u64::from(flags.days));
+    let shortened = days.map(|days| {
+        format!(
+            "the certificate is valid for {days} days instead of {}, because its CA expires then; see \"Replace the \
+             server CA\" in the documentation",
+            flags.days
+        )
+    });
+
     let warning = whose.is_none().then(|| WARNING.to_owned());
     Ok(Output::lines(warning.into_iter().chain([
         format!("==> Using {} and {}", ca_file.display(), key_file.display()),
         format!("==> Saved {certificate}"),
         format!("==> Saved {key}"),
-    ])))
+    ]))
+    .with_warnings(shortened))
 }
 
 #[cfg(test)]

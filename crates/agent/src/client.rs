@@ -246,9 +246,26 @@ pub fn compose(
     Ok((Arc::new(agent), forwarder))
 }
 
+/// How long an agent that was down delays its first keepalive for its first sync.
+const FIRST_SYNC_LIMIT: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// Starts keepalives and anti-entropy.
 pub fn enter(agent: &Agent, forwarder: &Arc<Forwarder>) {
-    forwarder.keep_alive(agent.tokens.agent(), agent.identity.member());
+    let keep_alive = {
+        let forwarder = Arc::clone(forwarder);
+        let (token, member) = (agent.tokens.agent(), agent.identity.member());
+        move || forwarder.keep_alive(token, member)
+    };
+
+    match agent.local.outdated_checks_synced() {
+        // A keepalive makes the node healthy, so it would revive the check results from before the downtime.
+        Some(synced) => agent.tasks.spawn(async move {
+            let _late = tokio::time::timeout(FIRST_SYNC_LIMIT, synced).await;
+            keep_alive();
+        }),
+        None => keep_alive(),
+    }
+
     agent.local.keep_in_sync_through(forwarder);
 }
 
@@ -343,7 +360,7 @@ async fn start(
             let (agent, forwarder) = (Arc::clone(&agent), Arc::clone(&forwarder));
             tasks.spawn(async move {
                 let record_login = |token| drop(logins.send_replace(token));
-                let (chain, token) = session.login_or_resume_with_token().await;
+                let (chain, token) = session.login_or_resume_with_token(|| agent.tokens.agent()).await;
                 record_login(token);
                 begin();
 

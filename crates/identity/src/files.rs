@@ -59,15 +59,23 @@ pub enum FileError {
 /// # Errors
 /// Names the file that is missing, unreadable, empty of what is needed, mismatched or expired.
 pub fn read_keyed_chain(certificate: &Path, key: &Path, now: SystemTime) -> Result<KeyedChain, FileError> {
+    let chain = read_any_keyed_chain(certificate, key)?;
+
+    chain.check_validity(now).map_err(|source| FileError::Material { path: certificate.to_owned(), source })?;
+    Ok(chain)
+}
+
+/// Like [`read_keyed_chain`], but accepts a certificate that has expired or is not valid yet.
+#[doc(hidden)]
+pub fn read_any_keyed_chain(certificate: &Path, key: &Path) -> Result<KeyedChain, FileError> {
     let chain_pem = read_text(certificate)?;
     let key_pem = read_text(key)?;
-    let chain = KeyedChain::from_pem(&chain_pem, &key_pem).map_err(|source| {
+
+    KeyedChain::from_pem(&chain_pem, &key_pem).map_err(|source| {
         let of_the_key =
             matches!(source, MaterialError::NoKey | MaterialError::UnreadableKey(_) | MaterialError::KeyMismatch);
         FileError::Material { path: if of_the_key { key } else { certificate }.to_owned(), source }
-    })?;
-    chain.check_validity(now).map_err(|source| FileError::Material { path: certificate.to_owned(), source })?;
-    Ok(chain)
+    })
 }
 
 /// Lists the CA files at `path`: the file itself, or the directory's files, non-recursively.

@@ -16,6 +16,8 @@ pub mod cert_info;
 mod compat;
 pub mod credentials;
 pub mod csr;
+#[doc(hidden)]
+pub mod earlier_key;
 pub mod files;
 #[doc(hidden)]
 pub mod gateway_path;

@@ -18,6 +18,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{Error as TlsError, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use time::OffsetDateTime;
+use x509_parser::extensions::ParsedExtension;
 
 use crate::chain_cache::ChainCache;
 use crate::pki;
@@ -157,9 +158,27 @@ pub struct Roots {
     clients: Arc<dyn ClientCertVerifier>,
     /// The trust domains in the roots' URI SANs.
     trust_domains: Arc<[TrustDomain]>,
+    authorities: Arc<[Authority]>,
     /// Separate, because a certificate may be valid for only one of the two uses.
     verified_clients: Arc<ChainCache>,
     verified_servers: Arc<ChainCache>,
+}
+
+/// What a trust anchor omits of its certificate.
+#[derive(Debug)]
+struct Authority {
+    subject: Vec<u8>,
+    key_id: Option<Vec<u8>>,
+    validity: (SystemTime, SystemTime),
+}
+
+impl Authority {
+    fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
+        let parsed = pki::parse_certificate("root", certificate).ok()?;
+        let key_id = pki::key_id_of(&parsed).map(<[u8]>::to_vec);
+
+        Some(Self { subject: parsed.subject().as_raw().to_vec(), key_id, validity: pki::validity_of(&parsed) })
+    }
 }
 
 impl Roots {
@@ -171,6 +190,7 @@ impl Roots {
         let mut store = RootCertStore::empty();
         let found = certificates(pem)?;
         let trust_domains = found.iter().filter_map(trust_domain_of).collect();
+        let authorities = found.iter().filter_map(Authority::from_certificate).collect();
         for certificate in found {
             store.add(certificate).map_err(|error| MaterialError::UnreadableCertificate(error.to_string()))?;
         }
@@ -180,7 +200,30 @@ impl Roots {
             .clear_root_hint_subjects()
             .build()
             .map_err(|error| MaterialError::UnreadableCertificate(error.to_string()))?;
-        Ok(Self { store, clients, trust_domains, verified_clients: Arc::default(), verified_servers: Arc::default() })
+        Ok(Self {
+            store,
+            clients,
+            trust_domains,
+            authorities,
+            verified_clients: Arc::default(),
+            verified_servers: Arc::default(),
+        })
+    }
+
+    /// The start and end of the validity of the root that `chain` names as its issuer. Verifies nothing.
+    pub(crate) fn validity_of_issuer(&self, chain: &KeyedChain) -> Option<(SystemTime, SystemTime)> {
+        let last = pki::parse_certificate("own", chain.certificates().last()?).ok()?;
+        let key_id = last.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::AuthorityKeyIdentifier(authority) => authority.key_identifier.as_ref().map(|id| id.0),
+            _ => None,
+        });
+
+        // A replacement often has the name of the old root, so the key decides where both certificates name one.
+        let is_issuer = |root: &&Authority| {
+            let has_key = key_id.zip(root.key_id.as_deref()).is_none_or(|(named, actual)| named == actual);
+            has_key && root.subject == last.issuer().as_raw()
+        };
+        self.authorities.iter().filter(is_issuer).map(|root| root.validity).max_by_key(|(_, end)| *end)
     }
 
     /// Whether any root belongs to `trust_domain`. During a trust domain change there are roots of both domains.

@@ -17,7 +17,7 @@ use rustls::{CertificateError, Error as TlsError, OtherError};
 use x509_parser::extensions::GeneralName;
 
 use crate::gateway_path::{ALPN_GOSSIP, without_id};
-use crate::material::{MaterialError, Roots};
+use crate::material::{KeyedChain, MaterialError, Roots};
 use crate::pki;
 use crate::server_ca::server_name;
 use crate::spiffe::{SpiffeError, SpiffeId, TrustDomain};
@@ -167,6 +167,12 @@ impl RpcTrust {
     /// Replaces the server CA, when its file has changed.
     pub fn set_server_roots(&self, roots: Roots) {
         self.server_roots.store(Arc::new(roots));
+    }
+
+    /// The start and end of the validity of the server CA that has issued `chain`.
+    #[doc(hidden)]
+    pub fn validity_of_server_ca(&self, chain: &KeyedChain) -> Option<(SystemTime, SystemTime)> {
+        self.server_roots.load().validity_of_issuer(chain)
     }
 
     /// Replaces the mesh's roots: the PEM texts of every root that is still to be trusted.

@@ -5,9 +5,11 @@
 //!   file.
 //! - Renewal authenticates with the current certificate. The login credential is sent again only at startup, after
 //!   the certificate has expired, or after the servers have rejected the certificate or the token.
+//! - If that credential is spent, the key of the last certificate and the client's ACL token take its place.
 //! - Attempts are retried forever, with a capped exponential backoff.
 
 mod rejection;
+mod returning;
 mod saved;
 
 use std::path::PathBuf;
@@ -15,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use lictor_identity::files::read_keyed_chain;
+use lictor_identity::files::read_any_keyed_chain;
 use lictor_identity::{
     KeyedChain, MaterialError, RpcMaterial, SigningRequest, SpiffeId, TrustDomain, peer_spiffe_id, renewal_moment,
 };
@@ -30,6 +32,7 @@ use crate::datacenter::SharedDatacenter;
 use crate::forward::{Forwarder, in_background};
 use crate::login::{self, LoginConnection, LoginError};
 use rejection::Origin;
+use returning::Earlier;
 #[doc(hidden)]
 pub use saved::{LoginStore, saving_to};
 
@@ -87,6 +90,14 @@ enum AttemptError {
     /// At a start, the server has a new, empty state, and another server may have the client's own.
     #[error("this server has started a new, empty cluster; trying the other servers first")]
     Stranger,
+    /// Neither the login credential nor the earlier certificate gave a login.
+    #[error("{first}; with the earlier certificate and the ACL token: {second}")]
+    Return {
+        /// The error with the login credential.
+        first: Box<Self>,
+        /// The error with the earlier certificate.
+        second: Box<Self>,
+    },
     /// The issued certificate is invalid.
     #[error("the issued agent certificate is invalid: {0}")]
     Unusable(#[from] MaterialError),
@@ -112,6 +123,7 @@ impl AttemptError {
             Self::Login(LoginError::Connection { source, .. }) if source.kind() == io::ErrorKind::UnexpectedEof => {
                 BUSY_RETRY.after(failures, rng)
             }
+            Self::Return { second, .. } => second.backoff(failures, servers, rng),
             // Another server may be up, so this backoff grows per round over all servers, not per attempt.
             _ => RETRY.after(failures / servers, rng),
         }
@@ -171,22 +183,22 @@ impl Session {
 
     /// Like [`Session::login`], and also returns the cluster's ID, for [`Session::run`].
     pub async fn login_to_cluster(&self) -> (Granted, Option<String>) {
-        let LoggedIn { granted, cluster_id, .. } = self.try_until_granted().await;
+        let LoggedIn { granted, cluster_id, .. } = self.try_until_granted(None).await;
         (granted, cluster_id)
     }
 
     /// Like [`Session::login_to_cluster`], and also returns the connection if [`Forwarder::adopt`] can use it.
     #[doc(hidden)]
     pub async fn login_and_connect(&self) -> (Granted, Option<String>, Option<LoginConnection>) {
-        let LoggedIn { granted, cluster_id, connection } = self.try_until_granted().await;
+        let LoggedIn { granted, cluster_id, connection } = self.try_until_granted(None).await;
         (granted, cluster_id, connection.if_offered().await)
     }
 
-    async fn try_until_granted(&self) -> LoggedIn {
+    async fn try_until_granted(&self, earlier: Option<&Earlier<'_>>) -> LoggedIn {
         let mut failures = 0;
 
         loop {
-            if let Ok(logged_in) = self.try_next_server(&mut failures, None).await {
+            if let Ok(logged_in) = self.try_next_server(&mut failures, None, earlier).await {
                 return logged_in;
             }
         }
@@ -194,19 +206,25 @@ impl Session {
 
     /// Logs in, or falls back to the persisted certificate if the credential is no longer usable.
     pub async fn login_or_resume(&self) -> KeyedChain {
-        self.login_or_resume_with_token().await.0
+        self.login_or_resume_with_token(Credential::anonymous).await.0
     }
 
     /// Like [`Session::login_or_resume`], and also returns the login's token, which is anonymous without a login.
+    /// With `token`, the agent's own, a persisted certificate that has expired is replaced too.
     #[doc(hidden)]
-    pub async fn login_or_resume_with_token(&self) -> (KeyedChain, Credential) {
+    pub async fn login_or_resume_with_token(&self, token: impl Fn() -> Credential + Sync) -> (KeyedChain, Credential) {
+        let persisted = self.persisted_certificate();
+        let valid = || persisted.as_ref().filter(|chain| chain.check_validity(self.clock.now()).is_ok());
+
         let mut failures = 0;
-        let mut origin = self.persisted_certificate().and_then(|chain| Origin::from_certificate(&chain));
+        let mut origin = valid().and_then(Origin::from_certificate);
         // The attempts since the first stranger, unless a server of the client's own cluster has responded since.
         let mut attempts_among_strangers = 0;
 
         loop {
-            let error = match self.try_next_server(&mut failures, origin.as_ref()).await {
+            let unusable = persisted.as_ref().filter(|_| valid().is_none());
+            let earlier = unusable.map(|chain| Earlier { chain, token: &token });
+            let error = match self.try_next_server(&mut failures, origin.as_ref(), earlier.as_ref()).await {
                 Ok(LoggedIn { granted, .. }) => return (granted.chain, granted.grant.token),
                 Err(error) => error,
             };
@@ -223,7 +241,7 @@ impl Session {
 
             // A single-use credential is spent after the first start.
             if error.is_final()
-                && let Some(chain) = self.persisted_certificate()
+                && let Some(chain) = valid().cloned()
             {
                 tracing::info!(node = %self.node, not_after = %expiry(&chain),
                     "login credential is unusable; using the persisted certificate");
@@ -234,7 +252,12 @@ impl Session {
     }
 
     /// Tries the next server in round-robin order, and backs off on failure.
-    async fn try_next_server(&self, failures: &mut u32, origin: Option<&Origin<'_>>) -> Result<LoggedIn, AttemptError> {
+    async fn try_next_server(
+        &self,
+        failures: &mut u32,
+        origin: Option<&Origin<'_>>,
+        earlier: Option<&Earlier<'_>>,
+    ) -> Result<LoggedIn, AttemptError> {
         let servers = loop {
             let servers = (self.servers)();
             if !servers.is_empty() {
@@ -244,7 +267,7 @@ impl Session {
         };
         let server = &servers[*failures as usize % servers.len()];
 
-        let result = match self.attempt(server, origin).await {
+        let result = match self.attempt_or_return(server, origin, earlier).await {
             Err(AttemptError::EmptyCluster) => Err(AttemptError::Stranger),
             result => result,
         };
@@ -263,10 +286,10 @@ impl Session {
         result
     }
 
-    /// Returns the persisted certificate if it belongs to this node and is still valid.
+    /// Returns the persisted certificate if it belongs to this node. It may have expired.
     fn persisted_certificate(&self) -> Option<KeyedChain> {
         let path = self.kept.as_deref()?;
-        let chain = match read_keyed_chain(path, path, self.clock.now()) {
+        let chain = match read_any_keyed_chain(path, path) {
             Ok(chain) => chain,
             Err(error) => {
                 tracing::debug!(%error, "no usable persisted certificate");
@@ -306,16 +329,19 @@ impl Session {
             self.renew(present, datacenter, credential, on_new_token).await
         } else {
             tracing::warn!(node = %self.node, "login token no longer exists on the servers; logging in again");
-            self.login_again(on_new_token).await
+            self.login_again(None, on_new_token).await
         };
         tracing::info!(node = %self.node, not_after = %expiry(&chain), "renewed the agent's certificate");
         chain
     }
 
-    /// Logs in at `server`, unless it has replaced `origin` with an empty state.
-    async fn attempt(&self, server: &str, origin: Option<&Origin<'_>>) -> Result<LoggedIn, AttemptError> {
-        let proof = read_login_credential(&self.proof)?;
-
+    /// Logs in at `server`, unless it has replaced `origin` with an empty state. `credential` gets the signing request.
+    async fn attempt(
+        &self,
+        server: &str,
+        origin: Option<&Origin<'_>>,
+        credential: impl FnOnce(&[u8]) -> Option<String> + Send,
+    ) -> Result<LoggedIn, AttemptError> {
         // The server speaks first, because the signing request needs its trust domain.
         let mut key_pem = None;
         let mut cluster_id = None;
@@ -330,6 +356,7 @@ impl Session {
             let id = self.agent_id(&hello.trust_domain, &hello.datacenter)?;
             let request = SigningRequest::create(&id).map_err(|error| error.to_string())?;
             key_pem = Some(request.key_pem);
+            let proof = credential(request.csr_pem.as_bytes()).ok_or("the earlier certificate's key cannot sign")?;
 
             Ok(Login {
                 proof,
@@ -410,8 +437,12 @@ impl Session {
     }
 
     /// Logs in again and replaces the old token.
-    async fn login_again(&self, on_new_token: &(impl Fn(Credential) + Sync)) -> KeyedChain {
-        let granted = self.login().await;
+    async fn login_again(
+        &self,
+        earlier: Option<&Earlier<'_>>,
+        on_new_token: &(impl Fn(Credential) + Sync),
+    ) -> KeyedChain {
+        let LoggedIn { granted, .. } = self.try_until_granted(earlier).await;
         on_new_token(granted.grant.token);
         granted.chain
     }
@@ -428,13 +459,13 @@ impl Session {
         loop {
             if present.not_after() <= self.clock.now() {
                 tracing::warn!(node = %self.node, "the agent's certificate has expired; logging in again");
-                return self.login_again(on_new_token).await;
+                return self.login_again(Some(&Earlier { chain: present, token: credential }), on_new_token).await;
             }
             match self.sign(present, datacenter, &credential()).await {
                 Ok(chain) => return chain,
                 Err(reason) if self.watches_token && is_not_found(&reason) => {
                     tracing::warn!(node = %self.node, "login no longer exists on the servers; logging in again");
-                    return self.login_again(on_new_token).await;
+                    return self.login_again(None, on_new_token).await;
                 }
                 Err(reason) => {
                     tracing::warn!(node = %self.node, reason, attempt = failures + 1,

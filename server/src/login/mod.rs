@@ -2,7 +2,7 @@
 //!
 //! This is the only protocol that needs no client certificate. The server sends its trust domain, the client sends a
 //! credential and a CSR, and the server returns an ACL token for the requested identity, the certificate and the CA
-//! roots. The credential is a Kubernetes ServiceAccount token or a join token's secret.
+//! roots. The credential is a Kubernetes ServiceAccount token, a join token's secret, or that of a [`returning`] agent.
 //!
 //! Invariants
 //! - A login gets a node name only if the name is free, already its own, or granted by its credential. It never gets a
@@ -15,6 +15,9 @@ mod api_client;
 pub mod kubernetes;
 mod names;
 pub(crate) mod pacing;
+pub(crate) mod returning;
+#[cfg(test)]
+mod returning_tests;
 pub(crate) mod review;
 mod selector;
 #[cfg(test)]
@@ -27,6 +30,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use lictor_identity::earlier_key::ReturnCredential;
 use lictor_identity::peers::expiry_of;
 use lictor_rpc::login::{self, LOGIN_LIMIT};
 use lictor_rpc::origin;
@@ -126,16 +130,21 @@ struct Grant {
     role: Option<Link>,
     /// Whether the token covers only what the pod's proxy needs.
     is_restricted: bool,
+    /// The token of the previous login, if this one only extends it. An older backup then still knows the token.
+    renews: Option<Credential>,
 }
 
 /// Verifies and grants a login. Leader only.
 pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Result<LoginGrant, ApiError> {
-    let (grant, namespace) = match &datacenter.logins.kubernetes {
-        Some(kubernetes) if kubernetes::looks_like_token(&request.proof) => {
-            let (grant, namespace) = authorize_pod(datacenter, kubernetes, request).await?;
-            (grant, Some(namespace.into()))
+    let (grant, namespace, method) = match (&datacenter.logins.kubernetes, ReturnCredential::decode(&request.proof)) {
+        (_, Some(credential)) => {
+            (returning::authorize(datacenter, request, &credential).await?, None, "its earlier certificate")
         }
-        _ => (authorize_join_token(datacenter, request).await?, None),
+        (Some(kubernetes), None) if kubernetes::looks_like_token(&request.proof) => {
+            let (grant, namespace) = authorize_pod(datacenter, kubernetes, request).await?;
+            (grant, Some(namespace.into()), "its pod's token")
+        }
+        _ => (authorize_join_token(datacenter, request).await?, None, "a join token"),
     };
 
     // The state store knows who owns a name, but only the member table knows who is alive.
@@ -146,8 +155,10 @@ pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Res
     // The certificate first: if it cannot be signed, no token is left behind.
     let leaf = datacenter.signer.sign_agent_certificate(namespace, request.node.as_str(), &request.csr).await?;
 
-    let method = if grant.join_token.is_some() { "a join token" } else { "its pod's token" };
-    let token = create_token(datacenter, request, grant, leaf.valid_before).await?;
+    let token = match grant.renews {
+        Some(token) => renew(datacenter, &token, request.node.clone()).await.map(|()| token)?,
+        None => create_token(datacenter, request, grant, leaf.valid_before).await?,
+    };
     datacenter.audit_log.log_login(&Author::of_login(
         method,
         &format!("the node {}", request.node),
@@ -202,7 +213,9 @@ pub(crate) async fn renew(
     node: NodeName,
 ) -> Result<(), ApiError> {
     let needed = Requirement::write(Resource::Node, node.as_str());
-    let expiration_time = datacenter.now().after(datacenter.settings.agent_lifetime);
+    let until = datacenter.now().after(datacenter.settings.agent_lifetime);
+    let login = datacenter.published.look(|store| store.login_token(&node).cloned());
+    let expiration_time = login.map_or(until, |login| returning::token_expiry(datacenter, &node, &login, until));
     let renewal = Command::LoginRenew(LoginRenewal { node, expiration_time });
 
     match datacenter.writer.carry_out(LeaderTask::Login, renewal).await {
@@ -223,7 +236,7 @@ async fn authorize_pod(
     let role_name = service_account_role(&datacenter.settings.datacenter, &pod.namespace, &pod.service_account);
     let role = datacenter.published.load().role_id(&role_name).map(Link::to);
 
-    Ok((Grant { right: NameRight::Proven, join_token: None, role, is_restricted }, pod.namespace))
+    Ok((Grant { right: NameRight::Proven, join_token: None, role, is_restricted, renews: None }, pod.namespace))
 }
 
 /// Verifies a join token. The login command consumes it later, atomically.
@@ -248,16 +261,25 @@ async fn authorize_join_token(datacenter: &ServerDatacenter, request: &Login) ->
 
     let right = if token.node.is_some() { NameRight::Named } else { NameRight::FirstCome };
     // A sidecar does not persist its certificate, and logs in again while alive if its token is gone.
-    if right == NameRight::FirstCome && token.services.is_empty() && datacenter.members.speaks(&request.node) {
-        return Err(ApiError::permission_denied(format!(
-            "an agent with a certificate of the node name {:?} is alive: choose another name with -node; if this is \
-             the same agent, restarted without its certificate, it can log in {} s after its last keepalive",
-            request.node.as_str(),
-            FAILED_AFTER.as_secs()
-        )));
+    if right == NameRight::FirstCome && token.services.is_empty() {
+        reject_live_name(datacenter, &request.node)?;
     }
 
-    Ok(Grant { right, join_token: Some(lookup), role: None, is_restricted: false })
+    Ok(Grant { right, join_token: Some(lookup), role: None, is_restricted: false, renews: None })
+}
+
+/// Rejects the name of an agent that sends keepalives.
+fn reject_live_name(datacenter: &ServerDatacenter, node: &NodeName) -> Result<(), ApiError> {
+    if !datacenter.members.speaks(node) {
+        return Ok(());
+    }
+
+    Err(ApiError::permission_denied(format!(
+        "an agent with a certificate of the node name {:?} is alive: choose another name with -node; if this is the \
+         same agent, restarted without its certificate, it can log in {} s after its last keepalive",
+        node.as_str(),
+        FAILED_AFTER.as_secs()
+    )))
 }
 
 /// Creates the login's ACL token. Fails if another node owns the name or the join token was used in the meantime.
@@ -268,7 +290,7 @@ async fn create_token(
     until: Timestamp,
 ) -> Result<Credential, ApiError> {
     let secret = datacenter.rng.uuid();
-    let token = Token {
+    let mut token = Token {
         accessor_id: datacenter.rng.uuid(),
         lookup: datacenter.seal.token_lookup(&secret),
         sealed_secret: seal_secret(&datacenter.seal, &secret)?,
@@ -277,13 +299,13 @@ async fn create_token(
         node_identities: vec![request.node.as_str().into()],
         roles: grant.role.into_iter().collect(),
         create_time: datacenter.now(),
-        // The token expires with the certificate, and every renewal extends it.
-        expiration_time: Some(until),
         login_node: Some(request.node.to_string()),
         login_node_id: request.node_id.clone().filter(|id| !id.is_empty()),
         auth_method: if grant.is_restricted { RESTRICTED_LOGIN.to_owned() } else { String::new() },
         ..Token::default()
     };
+    // Every renewal of the certificate extends the token.
+    token.expiration_time = Some(returning::token_expiry(datacenter, &request.node, &token, until));
 
     let login = NodeLogin { token, join_token: grant.join_token.map(Into::into), right: grant.right };
     datacenter.writer.carry_out(LeaderTask::Login, Command::NodeLogin(Box::new(login))).await?;

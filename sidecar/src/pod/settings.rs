@@ -29,6 +29,9 @@ pub struct PodSettings {
     pub other_addresses: Vec<SocketAddr>,
     /// Where connections are carried.
     pub workers: Workers,
+    /// The file from which the server CA was read. Its changes apply without a restart.
+    #[doc(hidden)]
+    pub ca_file: Option<std::path::PathBuf>,
     /// Set if the process is a gateway.
     pub(crate) gateway: Option<GatewayRole>,
 }

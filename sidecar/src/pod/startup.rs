@@ -28,6 +28,8 @@ use std::time::Duration;
 
 use lictor_agent::client::ClientDeps;
 use lictor_agent_core::Agent;
+use lictor_agent_core::tls_reload::{FilesInForce, LOOK_INTERVAL, follow_authorities};
+use lictor_config::TlsFiles;
 use lictor_identity::{
     Credentials, CredentialsPublisher, MaterialError, Roots, RpcMaterial, RpcTrust, SpiffeError, Tls, TlsTransport,
 };
@@ -193,6 +195,7 @@ struct BootInputs {
 struct Prepared {
     application: ApplicationAddresses,
     tls: Tls,
+    trust: Arc<RpcTrust>,
     material: Arc<RpcMaterial>,
     transport: TlsTransport,
     simulation: Option<Arc<Simulation>>,
@@ -213,11 +216,11 @@ impl Prepared {
             .map_err(|errors| StartError::Agent(errors.to_string()))?;
 
         let tls = Tls::new(Arc::clone(&deps.clock));
-        let trust = RpcTrust::new(Roots::from_pem(&settings.ca_pem)?, &settings.datacenter, DOMAIN)?;
-        let material = RpcMaterial::new(tls.clone(), Arc::new(trust), None);
+        let trust = Arc::new(RpcTrust::new(Roots::from_pem(&settings.ca_pem)?, &settings.datacenter, DOMAIN)?);
+        let material = RpcMaterial::new(tls.clone(), Arc::clone(&trust), None);
         let transport = TlsTransport::dialling(Arc::clone(&material), deps.resolver.clone());
 
-        Ok(Self { application, tls, material, transport, simulation: None, gateway: None })
+        Ok(Self { application, tls, trust, material, transport, simulation: None, gateway: None })
     }
 }
 
@@ -393,7 +396,7 @@ impl Shared {
         prepared: Prepared,
         ports: BoundPorts,
     ) -> (Arc<Self>, Vec<Credentials>) {
-        let Prepared { application, tls, material, transport, simulation, gateway } = prepared;
+        let Prepared { application, tls, trust, material, transport, simulation, gateway } = prepared;
         let metrics = match pod.gateway {
             // Its own connections and the memory guard bound those to its backends.
             Some(role) => Metrics::new(role.connection_limit, usize::MAX),
@@ -433,6 +436,13 @@ impl Shared {
             gateway_status: watch::Sender::new(Err("waiting for its listeners".into())),
             broken: watch::Sender::new(None),
         });
+
+        if let Some(file) = &shared.pod.ca_file {
+            let files =
+                Arc::new(FilesInForce::from_pointee(TlsFiles { ca: Some(file.clone()), ..TlsFiles::default() }));
+            let apply = move |roots| trust.set_server_roots(roots);
+            shared.background_tasks.spawn(follow_authorities(files, "internal RPC", LOOK_INTERVAL, apply));
+        }
 
         // The drain may be requested at any time, also before the login.
         shared.background_tasks.spawn(Arc::clone(&shared).leave());

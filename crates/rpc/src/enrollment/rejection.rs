@@ -20,6 +20,7 @@ use lictor_types::rpc::{LoginHello, Operation};
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
 
+use super::returning::Earlier;
 use super::{Granted, LoggedIn, RETRY, SIGN_LIMIT, Session, expiry, is_not_found};
 use crate::datacenter::{Datacenter, SharedDatacenter};
 use crate::forward::{Forwarder, Rejection, retry_spread};
@@ -94,11 +95,12 @@ impl Session {
                 cluster_id: cluster_id.as_deref(),
                 joins_empty_cluster: &joins_empty_cluster,
             };
+            let earlier = Earlier { chain: &chain, token: &credential };
             (chain, cluster_id) = tokio::select! {
                 next = self.next_certificate(&chain, &datacenter, Some(&forwarder), &credential, &relogged) => {
                     (next, cluster_id.clone())
                 }
-                (granted, cluster_id) = self.login_after_rejection(&forwarder, &origin, &credential) => {
+                (granted, cluster_id) = self.login_after_rejection(&forwarder, &origin, &earlier) => {
                     relogged(granted.grant.token);
                     forwarder.resync();
                     (granted.chain, cluster_id)
@@ -112,7 +114,7 @@ impl Session {
         &self,
         forwarder: &Forwarder,
         origin: &Origin<'_>,
-        credential: &(impl Fn() -> Credential + Sync),
+        earlier: &Earlier<'_>,
     ) -> (Granted, Option<String>) {
         sleep(SETTLE).await;
         let (mut rejections, mut failures) = (forwarder.rejections(), 0_u32);
@@ -124,11 +126,11 @@ impl Session {
             let Some(server) = servers.get(failures as usize % servers.len().max(1)) else { continue };
             // The hello comes first, so that the verification gives the other servers time to apply their logs too.
             if hint == Rejection::Token || has_mesh_ca(&*self.transport, server).await {
-                let Some(rejection) = self.verify(forwarder, hint, &credential()).await else {
+                let Some(rejection) = self.verify(forwarder, hint, &(earlier.token)()).await else {
                     sleep(SETTLE).await;
                     continue;
                 };
-                if let Some(granted) = self.login_if_rejected(server, rejection, origin).await {
+                if let Some(granted) = self.login_if_rejected(server, rejection, origin, earlier).await {
                     return granted;
                 }
             }
@@ -144,12 +146,18 @@ impl Session {
         server: &str,
         rejection: Rejection,
         origin: &Origin<'_>,
+        earlier: &Earlier<'_>,
     ) -> Option<(Granted, Option<String>)> {
         if rejection == Rejection::Certificate && !rejects_certificate(&*self.transport, server).await {
             return None;
         }
-        // Servers that reject only the token have accepted the certificate, so they are the client's own.
-        match self.attempt(server, (rejection == Rejection::Certificate).then_some(origin)).await {
+
+        let attempted = match rejection {
+            Rejection::Certificate => self.attempt_or_return(server, Some(origin), Some(earlier)).await,
+            // Servers that reject only the token have accepted the certificate, so they are the client's own.
+            Rejection::Token => self.attempt_or_return(server, None, None).await,
+        };
+        match attempted {
             Ok(LoggedIn { granted, cluster_id, .. }) => {
                 tracing::info!(node = %self.node, server, ?rejection, not_after = %expiry(&granted.chain),
                     "logged in again after a rejection");

@@ -27,6 +27,7 @@ use super::silence::LeaderState;
 use crate::cluster::LEADER_SILENT_AFTER;
 use crate::datacenter::ServerDatacenter;
 use crate::leader::catalog;
+use crate::login::returning;
 
 /// A failed node that is a pod is forgotten after this long.
 const POD_FORGOTTEN_AFTER: Duration = Duration::from_secs(10 * 60);
@@ -287,6 +288,9 @@ async fn reconcile_one(
     }
     if gone {
         datacenter.members.forget(&member.name);
+    }
+    if has_login && member.status == MemberStatus::Alive && !member.meta.contains_key(META_POD) {
+        returning::extend_sidecar_token(datacenter, &member.name).await?;
     }
     Ok(reconciled)
 }
