@@ -5,7 +5,7 @@
 //! - At most `CERTIFICATES_MAX` certificates are cached, each for one token and one service.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use lictor_identity::{SigningRequest, SpiffeId, renewal_moment};
 use lictor_rpc::datacenter::unexpected_answer;
@@ -41,7 +41,14 @@ pub(crate) type Slot = Arc<tokio::sync::Mutex<Option<Arc<Leaf>>>>;
 /// The leaf certificate cache, keyed by service and token.
 #[derive(Default)]
 pub struct LeafCerts {
-    slots: Mutex<BTreeMap<(ServiceName, String), Slot>>,
+    slots: Mutex<BTreeMap<(ServiceName, String), Entry>>,
+}
+
+#[derive(Default)]
+struct Entry {
+    slot: Slot,
+    /// The slot's certificate, which stays readable while a caller holds the slot and waits for a server.
+    served: Weak<Leaf>,
 }
 
 impl LeafCerts {
@@ -52,19 +59,35 @@ impl LeafCerts {
     pub fn slot(&self, service: &ServiceName, credential: &Credential) -> Result<Slot, ApiError> {
         let key = (service.clone(), credential.secret.clone());
         let mut slots = self.slots.lock();
-        if let Some(slot) = slots.get(&key) {
-            return Ok(slot.clone());
+        if let Some(entry) = slots.get(&key) {
+            return Ok(entry.slot.clone());
         }
         if slots.len() >= CERTIFICATES_MAX {
             // An entry is idle if only this map references it.
-            let idle = slots.iter().find(|(_, slot)| Arc::strong_count(slot) == 1).map(|(key, _)| key.clone());
+            let idle = slots.iter().find(|(_, entry)| Arc::strong_count(&entry.slot) == 1).map(|(key, _)| key.clone());
             let too_many = || {
                 let text = format!("the leaf certificate cache is full: all {CERTIFICATES_MAX} entries are in use");
                 ApiError::new(ErrorKind::TooMany, text)
             };
             slots.remove(&idle.ok_or_else(too_many)?);
         }
-        Ok(slots.entry(key).or_default().clone())
+        Ok(slots.entry(key).or_default().slot.clone())
+    }
+
+    /// Records `leaf` for [`Self::served`].
+    #[doc(hidden)]
+    pub fn set_served(&self, service: &ServiceName, credential: &Credential, leaf: &Arc<Leaf>) {
+        if let Some(entry) = self.slots.lock().get_mut(&(service.clone(), credential.secret.clone())) {
+            entry.served = Arc::downgrade(leaf);
+        }
+    }
+
+    /// The certificate that was last served for this service and token, if it is valid at `now`. Never waits.
+    #[doc(hidden)]
+    pub fn served(&self, service: &ServiceName, credential: &Credential, now: Timestamp) -> Option<Arc<Leaf>> {
+        let leaf = self.slots.lock().get(&(service.clone(), credential.secret.clone()))?.served.upgrade()?;
+
+        Some(leaf).filter(|leaf| now < leaf.certificate.valid_before)
     }
 }
 

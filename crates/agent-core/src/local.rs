@@ -138,6 +138,8 @@ pub struct Local {
     combines_writes: AtomicBool,
     /// See [`Local::postpone_syncs`].
     postpones_syncs: AtomicBool,
+    /// Whether the agent had checks before it started, and was down for so long that their results may be wrong.
+    was_away: AtomicBool,
 }
 
 impl Local {
@@ -278,6 +280,20 @@ impl Local {
 
     fn note_change(&self) {
         self.changed.send_modify(|changes| *changes += 1);
+    }
+
+    /// If the catalog may have check results from before a downtime, a future that waits for the next complete sync.
+    #[doc(hidden)]
+    pub fn outdated_checks_synced(&self) -> Option<impl Future<Output = ()> + use<>> {
+        if !self.was_away.load(Ordering::Acquire) {
+            return None;
+        }
+
+        let mut synced = self.synced.subscribe();
+        Some(async move {
+            // An error means that the agent is stopping.
+            let _ = synced.changed().await;
+        })
     }
 
     /// Waits until all changes so far are synced to the catalog, or until the timeout.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_config::{CheckDefinition, CheckSettings, Config, ServiceDefinition, SidecarPorts, TlsFiles};
@@ -129,6 +129,7 @@ impl Local {
             syncing: AtomicBool::new(false),
             combines_writes: AtomicBool::new(false),
             postpones_syncs: AtomicBool::new(false),
+            was_away: AtomicBool::new(false),
         });
         local.load_tokens()?;
         let now = settings.clock.unix_millis();
@@ -141,6 +142,8 @@ impl Local {
         }
         local.load_files(settings.services, settings.checks).map_err(|error| io::Error::other(error.text))?;
         let away = last_seen::away(persisted.alive, now);
+        let had_checks = persisted.alive.is_some() || !persisted.checks.is_empty() || !persisted.statuses.is_empty();
+        local.was_away.store(had_checks && !away.is_zero(), Ordering::Release);
         local.load_persisted_checks(persisted, away)?;
         if let Some(store) = local.store.clone() {
             // Not cancelled on shutdown, and awaited with the agent, because it persists the stop time last.

@@ -1,10 +1,16 @@
 //! `/v1/agent/connect/ca/leaf/SERVICE`: a leaf certificate and its key, cached by [`lictor_agent_core::leaf_certs`].
 //!
-//! Invariant
+//! Invariants
 //! - Every read is authorized, including cache hits.
+//! - While no server responds, the cached certificate is served until it expires.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use axum::response::Response;
 use http::{HeaderValue, header};
+use lictor_agent_core::acl::resolver::SERVER_TIMEOUT;
 use lictor_agent_core::leaf_certs::{Current, Leaf, current};
 use lictor_types::{
     Answer, ApiError, Block, CaRoots, Index, Query, QueryOptions, Requirement, Resource, ServiceName, Timestamp,
@@ -16,6 +22,11 @@ use super::connect::read_roots;
 use crate::cache::Cached;
 use crate::error::{HandlerResult, HttpError};
 use crate::extract::{PathSuffix, ReadContext, mark_index};
+
+/// How long a request waits for a server if its cached certificate is due for renewal, but still valid.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a blocking query tries the servers while none responds.
+const OUTAGE_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -41,14 +52,63 @@ pub(crate) async fn leaf(ctx: ReadContext, PathSuffix(service): PathSuffix) -> H
     let deadline = block.map(|block| tokio::time::Instant::now() + block.wait());
     loop {
         ctx.require(Requirement::write(Resource::Service, service.as_str())).await?;
-        let slot = ctx.state.leaves.slot(&service, &ctx.credential)?;
-        let Current { leaf, kept, roots_index } =
-            current(&ctx.state.agent, &ctx.credential, &service, &slot, read_roots_now(&ctx)).await?;
-        let (Some(block), Some(deadline)) = (block, deadline) else { return shown(&ctx, &service, &leaf, kept) };
+        let Served { leaf, is_cached, roots_index } = current_or_cached(&ctx, &service).await?;
+
+        let (Some(block), Some(deadline)) = (block, deadline) else { return shown(&ctx, &service, &leaf, is_cached) };
         if leaf.index > block.after || tokio::time::Instant::now() >= deadline {
-            return shown(&ctx, &service, &leaf, kept);
+            return shown(&ctx, &service, &leaf, is_cached);
         }
-        wait_for_change(&ctx, &leaf, roots_index, deadline).await?;
+
+        if let Some(roots_index) = roots_index {
+            match wait_for_change(&ctx, &leaf, roots_index, deadline).await {
+                Ok(()) => continue,
+                Err(HttpError(error)) if error.may_retry() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        tokio::time::sleep_until(deadline.min(tokio::time::Instant::now() + OUTAGE_INTERVAL)).await;
+    }
+}
+
+struct Served {
+    leaf: Arc<Leaf>,
+    is_cached: bool,
+    /// `None` if no server has responded.
+    roots_index: Option<Index>,
+}
+
+/// The current certificate or, if no server responds, the last one while it is valid.
+async fn current_or_cached(ctx: &ReadContext, service: &ServiceName) -> Result<Served, ApiError> {
+    let leaves = &ctx.state.leaves;
+    let now = || Timestamp::from(ctx.state.agent.clock.now());
+    let cached = || {
+        let leaf = leaves.served(service, &ctx.credential, now())?;
+        Some(Served { leaf, is_cached: true, roots_index: None })
+    };
+
+    let slot = leaves.slot(service, &ctx.credential)?;
+    let has_response = AtomicBool::new(false);
+    let roots = async { read_roots_now(ctx).await.inspect(|_| has_response.store(true, Ordering::Relaxed)) };
+    let mut renewal = Box::pin(current(&ctx.state.agent, &ctx.credential, service, &slot, roots));
+
+    let is_due = cached().is_some_and(|served| served.leaf.renew_at <= now());
+    let limit = if is_due { RENEWAL_TIMEOUT } else { SERVER_TIMEOUT };
+    let result = match tokio::time::timeout(limit, &mut renewal).await {
+        Ok(result) => result,
+        // A server that has sent the roots is signing, and that is not interrupted.
+        Err(_) => match cached().filter(|_| !has_response.load(Ordering::Relaxed)) {
+            Some(served) => return Ok(served),
+            None => renewal.await,
+        },
+    };
+
+    match result {
+        Ok(Current { leaf, kept, roots_index }) => {
+            leaves.set_served(service, &ctx.credential, &leaf);
+            Ok(Served { leaf, is_cached: kept, roots_index: Some(roots_index) })
+        }
+        Err(error) if error.may_retry() => cached().ok_or(error),
+        Err(error) => Err(error),
     }
 }
 

@@ -261,3 +261,27 @@ async fn a_token_that_was_set_through_the_api_survives_a_crash() {
     let tokens = again.tokens();
     assert_eq!([tokens.agent(), tokens.dns(), tokens.default()].map(|it| it.secret), ["new", "dns", "default"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn agent_that_was_away_reports_when_the_catalog_has_lost_its_old_results() {
+    let fs = MemoryFs::new();
+    let services = [json!({"Name": "web", "Check": {"CheckID": "beat", "TTL": "10s"}})];
+    let clock = clock();
+    let start = || start_at(Arc::clone(&clock), Some(&fs), &services, &[], CheckSettings::default());
+
+    let (local, tasks) = start();
+    assert!(local.outdated_checks_synced().is_none(), "a new agent has no old results");
+    let (catalog, _reconnections) = in_sync(&local);
+    local.set_ttl(&"beat".parse().unwrap(), CheckStatus::Passing, "fine").await.unwrap();
+    tasks.cancel();
+
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    catalog.held.lock().slowness = Duration::from_secs(3);
+    let (local, _tasks) = start();
+    let synced = local.outdated_checks_synced().expect("it was away");
+    let _reconnections = sync_with(&local, &catalog);
+    assert_eq!(catalog.held.lock().checks["beat"].status, CheckStatus::Passing);
+
+    synced.await;
+    assert_eq!(catalog.held.lock().checks["beat"].status, CheckStatus::Critical);
+}
