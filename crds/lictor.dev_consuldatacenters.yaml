@@ -815,6 +815,7 @@ spec:
                     default: 0
                     description: Raising this number replaces the key, once.
                     format: int32
+                    maximum: 2147483647
                     minimum: 0.0
                     type: integer
                 type: object
@@ -1343,6 +1344,8 @@ spec:
                       Number of servers (1, 3 or 5). Three tolerate one failure, and five tolerate two. Scaling in deletes the volumes
                       of the removed servers.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                     x-kubernetes-validations:
                     - message: "spec.servers.replicas must be 1, 3 or 5: an even number of servers adds no failure tolerance"
@@ -1373,17 +1376,15 @@ spec:
                     properties:
                       size:
                         default: 10Gi
-                        description: >-
-                          Volume size. Can be increased if the StorageClass allows volume expansion.
-                          Cannot be decreased.
+                        description: |-
+                          Volume size. Can be increased if the StorageClass allows volume expansion. Volumes never shrink: after a
+                          decrease they keep their size, and `StorageReady` says so.
                         maxLength: 32
                         minLength: 1
                         type: string
                         x-kubernetes-validations:
                         - message: spec.servers.storage.size must be a quantity such as 10Gi
                           rule: isQuantity(self)
-                        - message: "spec.servers.storage.size cannot be decreased: volumes cannot shrink"
-                          rule: "!isQuantity(self) || !isQuantity(oldSelf) || quantity(self).compareTo(quantity(oldSelf)) >= 0"
                       storageClassName:
                         description: StorageClass of the volumes. Defaults to the cluster's default class. Immutable.
                         maxLength: 253
@@ -1602,6 +1603,7 @@ spec:
                     default: 0
                     description: Raising this number replaces the CA that the operator generated, once.
                     format: int32
+                    maximum: 2147483647
                     minimum: 0.0
                     type: integer
                 type: object
@@ -1810,10 +1812,14 @@ spec:
                   healthy:
                     description: Number of voters that respond and know the leader.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                   needed:
                     description: Number of voters that a quorum requires.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                   summary:
                     description: Healthy and total voters for `kubectl get`, such as `3/3`.
@@ -1821,6 +1827,8 @@ spec:
                   voters:
                     description: Number of voting servers.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                 required:
                 - healthy
@@ -1834,6 +1842,8 @@ spec:
                   Number of ready server pods. A ready server knows the leader and has applied
                   its raft log.
                 format: int32
+                maximum: 2147483647
+                minimum: -2147483648
                 type: integer
               recovery:
                 description: State of quorum recovery.
@@ -1870,6 +1880,8 @@ spec:
                 default: 0
                 description: Number of server pods.
                 format: int32
+                maximum: 2147483647
+                minimum: -2147483648
                 type: integer
               restoredAt:
                 description: When the snapshot of `spec.restoreFrom` was restored.
@@ -1942,11 +1954,15 @@ spec:
                         default: 0
                         description: Number of synced Kubernetes Services.
                         format: int32
+                        maximum: 2147483647
+                        minimum: -2147483648
                         type: integer
                       skipped:
                         default: 0
                         description: Number of services that should be synced and cannot be.
                         format: int32
+                        maximum: 2147483647
+                        minimum: -2147483648
                         type: integer
                     type: object
                   toKubernetes:
@@ -1973,11 +1989,15 @@ spec:
                         default: 0
                         description: Number of synced Kubernetes Services.
                         format: int32
+                        maximum: 2147483647
+                        minimum: -2147483648
                         type: integer
                       skipped:
                         default: 0
                         description: Number of services that should be synced and cannot be.
                         format: int32
+                        maximum: 2147483647
+                        minimum: -2147483648
                         type: integer
                     type: object
                 type: object
@@ -2004,6 +2024,8 @@ spec:
                       Number of injected pods that trust only the old CA. A rotation ends when they
                       have been restarted.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                 required:
                 - caNotAfter
@@ -2839,6 +2861,7 @@ spec:
                     default: 0
                     description: Raising this number replaces the key, once.
                     format: int32
+                    maximum: 2147483647
                     minimum: 0.0
                     type: integer
                 type: object
@@ -3367,6 +3390,8 @@ spec:
                       Number of servers (1, 3 or 5). Three tolerate one failure, and five tolerate two. Scaling in deletes the volumes
                       of the removed servers.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                     x-kubernetes-validations:
                     - message: "spec.servers.replicas must be 1, 3 or 5: an even number of servers adds no failure tolerance"
@@ -3397,17 +3422,15 @@ spec:
                     properties:
                       size:
                         default: 10Gi
-                        description: >-
-                          Volume size. Can be increased if the StorageClass allows volume expansion.
-                          Cannot be decreased.
+                        description: |-
+                          Volume size. Can be increased if the StorageClass allows volume expansion. Volumes never shrink: after a
+                          decrease they keep their size, and `StorageReady` says so.
                         maxLength: 32
                         minLength: 1
                         type: string
                         x-kubernetes-validations:
                         - message: spec.servers.storage.size must be a quantity such as 10Gi
                           rule: isQuantity(self)
-                        - message: "spec.servers.storage.size cannot be decreased: volumes cannot shrink"
-                          rule: "!isQuantity(self) || !isQuantity(oldSelf) || quantity(self).compareTo(quantity(oldSelf)) >= 0"
                       storageClassName:
                         description: StorageClass of the volumes. Defaults to the cluster's default class. Immutable.
                         maxLength: 253
@@ -3626,6 +3649,7 @@ spec:
                     default: 0
                     description: Raising this number replaces the CA that the operator generated, once.
                     format: int32
+                    maximum: 2147483647
                     minimum: 0.0
                     type: integer
                 type: object
@@ -3834,10 +3858,14 @@ spec:
                   healthy:
                     description: Number of voters that respond and know the leader.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                   needed:
                     description: Number of voters that a quorum requires.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                   summary:
                     description: Healthy and total voters for `kubectl get`, such as `3/3`.
@@ -3845,6 +3873,8 @@ spec:
                   voters:
                     description: Number of voting servers.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                 required:
                 - healthy
@@ -3858,6 +3888,8 @@ spec:
                   Number of ready server pods. A ready server knows the leader and has applied
                   its raft log.
                 format: int32
+                maximum: 2147483647
+                minimum: -2147483648
                 type: integer
               recovery:
                 description: State of quorum recovery.
@@ -3894,6 +3926,8 @@ spec:
                 default: 0
                 description: Number of server pods.
                 format: int32
+                maximum: 2147483647
+                minimum: -2147483648
                 type: integer
               restoredAt:
                 description: When the snapshot of `spec.restoreFrom` was restored.
@@ -3966,11 +4000,15 @@ spec:
                         default: 0
                         description: Number of synced Kubernetes Services.
                         format: int32
+                        maximum: 2147483647
+                        minimum: -2147483648
                         type: integer
                       skipped:
                         default: 0
                         description: Number of services that should be synced and cannot be.
                         format: int32
+                        maximum: 2147483647
+                        minimum: -2147483648
                         type: integer
                     type: object
                   toKubernetes:
@@ -3997,11 +4035,15 @@ spec:
                         default: 0
                         description: Number of synced Kubernetes Services.
                         format: int32
+                        maximum: 2147483647
+                        minimum: -2147483648
                         type: integer
                       skipped:
                         default: 0
                         description: Number of services that should be synced and cannot be.
                         format: int32
+                        maximum: 2147483647
+                        minimum: -2147483648
                         type: integer
                     type: object
                 type: object
@@ -4028,6 +4070,8 @@ spec:
                       Number of injected pods that trust only the old CA. A rotation ends when they
                       have been restarted.
                     format: int32
+                    maximum: 2147483647
+                    minimum: -2147483648
                     type: integer
                 required:
                 - caNotAfter

@@ -48,6 +48,9 @@ clusterDomain: ""
 # Whether admission assigns UIDs, so that pods must not set one. `auto` is true on OpenShift.
 assignedUIDs: auto
 
+# How often the operator lists each kind again, in case a watch has missed a change. If empty, every 1h; `0s` is never.
+relistInterval: ""
+
 # Number of operator replicas. Every replica serves the webhook; only the elected leader reconciles.
 replicas: 2
 

@@ -84,6 +84,11 @@ fn render(definition: &Value, initial_status: Option<Value>) -> String {
         definition["metadata"]["annotations"][key] = value.into();
     }
 
+    // The operator decodes the other group's resources field by field, and consul-k8s has CRDs for them too.
+    if definition["spec"]["group"] == "lictor.dev" {
+        bound_integers(&mut definition);
+    }
+
     // Helm and Flux take a resource without a status for ready.
     if let Some(status) = initial_status {
         for version in definition["spec"]["versions"].as_array_mut().into_iter().flatten() {
@@ -98,12 +103,55 @@ fn render(definition: &Value, initial_status: Option<Value>) -> String {
     )
 }
 
+/// Gives each integer the range of its Rust type. The API server ignores `format`, and would store any 64-bit value.
+fn bound_integers(schema: &mut Value) {
+    let range: Option<(i64, i64)> = match schema["format"].as_str().filter(|_| schema["type"] == "integer") {
+        Some("int32") => Some((i32::MIN.into(), i32::MAX.into())),
+        Some("uint32") => Some((0, u32::MAX.into())),
+        Some("uint16") => Some((0, u16::MAX.into())),
+        Some("uint8") => Some((0, u8::MAX.into())),
+        _ => None,
+    };
+
+    match schema {
+        Value::Array(items) => items.iter_mut().for_each(bound_integers),
+        Value::Object(fields) => {
+            fields.values_mut().for_each(bound_integers);
+            if let Some((least, most)) = range.filter(|_| !fields.contains_key("enum")) {
+                fields.entry("minimum").or_insert(least.into());
+                fields.entry("maximum").or_insert(most.into());
+            }
+        }
+        _ => {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
     use super::v1alpha1::*;
     use super::{CustomResourceExt, DIRECTORIES, files, yaml};
+
+    #[test]
+    fn every_integer_that_the_operator_decodes_has_a_maximum() {
+        fn unbounded(schema: &serde_json::Value) -> usize {
+            let is_narrow =
+                schema["type"] == "integer" && !schema["format"].as_str().is_none_or(|format| format.ends_with("64"));
+            let own = usize::from(is_narrow && schema["maximum"].is_null() && schema["enum"].is_null());
+            let children = schema
+                .as_array()
+                .into_iter()
+                .flatten()
+                .chain(schema.as_object().into_iter().flat_map(|fields| fields.values()));
+
+            own + children.map(unbounded).sum::<usize>()
+        }
+
+        for (name, text) in files().into_iter().filter(|(name, _)| name.starts_with("lictor.dev")) {
+            assert_eq!(unbounded(&serde_saphyr::from_str(&text).unwrap()), 0, "{name}");
+        }
+    }
 
     #[test]
     fn committed_yaml_matches_the_types() {

@@ -23,6 +23,8 @@ pub(crate) mod object_watch;
 pub(crate) mod pod_spec;
 pub(crate) mod pod_template;
 pub(crate) mod quantity;
+pub(crate) mod salvage;
 pub(crate) mod selection;
 pub(crate) mod shared_identity;
 pub(crate) mod time;
+pub(crate) mod watch;

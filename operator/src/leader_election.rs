@@ -6,30 +6,32 @@
 //! Invariant: the leader's last write has completed or timed out before another replica can take the Lease. The leader
 //! starts none later than [`RENEW_DEADLINE`] after the start of its last successful renewal.
 
+mod lease;
+
 use std::future::Future;
 use std::time::Duration;
 
-use http::{Method, Request, Response};
+use http::{Method, Request};
 use kube::Client;
 use kube::client::Body;
-use kube_lease_manager::{LeaseManager, LeaseManagerBuilder, LeaseManagerError};
-use serde_json::Value;
+use lictor_runtime::Backoff;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::OperatorError;
+use self::lease::{Candidate, Holder};
 use crate::k8s::api_client::{CALL_TIMEOUT, with_deadline};
-use crate::k8s::names::LEASE;
 
 /// Lease duration.
 const LEASE_SECONDS: u64 = 30;
-/// How long before expiry the Lease is renewed, which makes one renewal every 5 s.
-const GRACE_SECONDS: u64 = 25;
+/// How often the leader renews the Lease.
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// How often another replica reads it, which bounds the time without a leader after a graceful stop.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Deadline of a Lease call, short enough for a second attempt before the renew deadline.
 const LEASE_CALL_TIMEOUT: Duration = Duration::from_secs(6);
-/// Backoff after a failed attempt.
-const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+/// Between failed attempts.
+const RETRY_BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(3) };
 /// How long a renewal lets the leader start writes.
 const RENEW_DEADLINE: Duration = Duration::from_secs(LEASE_SECONDS - CALL_TIMEOUT.as_secs());
 
@@ -59,25 +61,9 @@ impl Tenure {
         Client::new(service, namespace)
     }
 
-    /// Wraps the Lease manager's client so that each successful write extends the tenure if the Lease then names
-    /// `identity`, and otherwise ends it. The manager itself does not report renewals.
-    fn follow_writes_of(&self, client: Client, identity: &str) -> Client {
-        let (tenure, identity, namespace) = (self.clone(), identity.to_owned(), client.default_namespace().to_owned());
-        let service = tower::service_fn(move |request: Request<Body>| {
-            let (tenure, identity, client) = (tenure.clone(), identity.clone(), client.clone());
-            async move {
-                let (began, is_write) = (Instant::now(), request.method() == Method::PATCH);
-                let (head, body) = client.send(request).await?.into_parts();
-                let body = body.collect_bytes().await?;
-                if is_write && head.status.is_success() {
-                    let lease = serde_json::from_slice::<Value>(&body).map_err(kube::Error::SerdeError)?;
-                    let is_holder = lease["spec"]["holderIdentity"] == identity;
-                    tenure.0.send_replace(is_holder.then_some(began + RENEW_DEADLINE));
-                }
-                Ok::<_, kube::Error>(Response::from_parts(head, Body::from(body)))
-            }
-        });
-        Client::new(service, namespace)
+    /// Records a successful write of the Lease that `began` then.
+    fn extend(&self, began: Instant) {
+        self.0.send_replace(Some(began + RENEW_DEADLINE));
     }
 
     fn end(&self) {
@@ -111,83 +97,97 @@ impl Tenure {
     }
 }
 
+/// Notifies when every cache must list again, because its watch may have missed changes for good.
+pub(crate) type Relists = watch::Sender<()>;
+
 /// Campaigns for the Lease until `shutdown`, and then releases it. Each tenure runs a new task from `start`, which is
-/// dropped when the tenure ends.
+/// dropped when the tenure ends, and replaced at each of `relists`.
 pub(crate) async fn while_leading<Task: Future<Output = ()>>(
     client: Client,
     tenure: Tenure,
-    namespace: &str,
-    identity: &str,
+    relists: &Relists,
+    (namespace, identity): (&str, &str),
     shutdown: CancellationToken,
     start: impl Fn() -> Task,
-) -> Result<(), OperatorError> {
-    let client = tenure.follow_writes_of(with_deadline(client, LEASE_CALL_TIMEOUT), identity);
-    let opened = open(&client, namespace, identity).await;
-    let mut manager = opened.map_err(|source| OperatorError::Lease { lease: LEASE.to_owned(), source })?;
-    loop {
-        let leading = async {
-            // A replica that finds its own name in the Lease must renew it before it may write.
+) {
+    let mut candidate = Candidate::new(with_deadline(client, LEASE_CALL_TIMEOUT), namespace, identity);
+
+    let leading = async {
+        loop {
             tenure.begun().await;
             tracing::info!(identity, "acquired leader Lease");
-            tokio::select! {
-                biased;
-                () = tenure.expired() => true,
-                () = start() => false,
+
+            let mut relist = relists.subscribe();
+            loop {
+                tokio::select! {
+                    biased;
+                    () = tenure.expired() => break,
+                    // Cannot fail: the caller owns the sender.
+                    _ = relist.changed() => {}
+                    () = start() => return,
+                }
             }
-        };
-        let is_lost = tokio::select! {
-            biased;
-            () = shutdown.cancelled() => false,
-            is_lost = leading => is_lost,
-            () = campaign(&manager, &tenure) => true,
-        };
-        if !is_lost {
-            break;
+            tracing::warn!(identity, "lost leader Lease; stepping down");
         }
-        tenure.end();
-        tracing::warn!(identity, "lost leader Lease; stepping down");
-        // A new manager has no stale view of the Lease, and creates it again if it was deleted.
-        match shutdown.run_until_cancelled(reopen(&client, namespace, identity)).await {
-            Some(reopened) => manager = reopened,
-            None => return Ok(()),
-        }
+    };
+    tokio::select! {
+        biased;
+        () = shutdown.cancelled() => {}
+        () = leading => {}
+        () = campaign(&mut candidate, &tenure, relists) => {}
     }
-    if tenure.is_held() {
-        tenure.end();
-        if let Err(error) = manager.release().await {
-            tracing::debug!(%error, "failed to release leader Lease; it will expire");
-        }
-    }
-    Ok(())
-}
 
-/// Reads or creates the Lease.
-async fn open(client: &Client, namespace: &str, identity: &str) -> Result<LeaseManager, LeaseManagerError> {
-    let builder = LeaseManagerBuilder::new(client.clone(), LEASE).with_namespace(namespace).with_identity(identity);
-    builder.with_duration(LEASE_SECONDS).with_grace(GRACE_SECONDS).build().await
-}
-
-async fn reopen(client: &Client, namespace: &str, identity: &str) -> LeaseManager {
-    loop {
-        tokio::time::sleep(RETRY_BACKOFF).await;
-        match open(client, namespace, identity).await {
-            Ok(manager) => return manager,
-            Err(error) => tracing::warn!(%error, "failed to read leader Lease; retrying"),
-        }
+    tenure.end();
+    if candidate.may_hold()
+        && let Err(error) = candidate.release().await
+    {
+        tracing::debug!(%error, "failed to release leader Lease; it will expire");
     }
 }
 
 /// Acquires and renews the Lease. Never returns.
-async fn campaign(manager: &LeaseManager, tenure: &Tenure) {
+async fn campaign(candidate: &mut Candidate, tenure: &Tenure, relists: &Relists) {
+    let mut failures = 0;
+
     loop {
-        match manager.changed().await {
-            Ok(true) => {}
-            Ok(false) => tenure.end(),
-            Err(error) => {
-                tracing::warn!(%error, "failed to acquire or renew leader Lease");
-                tokio::time::sleep(RETRY_BACKOFF).await;
+        let delay = match attempt(candidate, relists).await {
+            Ok(Holder::Own(since)) => {
+                tenure.extend(since);
+                RENEW_INTERVAL
             }
-        }
+            Ok(Holder::Other) => {
+                tenure.end();
+                POLL_INTERVAL
+            }
+            Ok(Holder::Unknown) => POLL_INTERVAL,
+            Err(error) => {
+                log_failure(&error);
+                failures += 1;
+                tokio::time::sleep(RETRY_BACKOFF.delay(failures - 1)).await;
+                continue;
+            }
+        };
+
+        failures = 0;
+        tokio::time::sleep(delay).await;
+    }
+}
+
+async fn attempt(candidate: &mut Candidate, relists: &Relists) -> Result<Holder, kube::Error> {
+    let reading = candidate.read().await?;
+    if let Some(cause) = reading.doubt {
+        tracing::warn!(cause, "listing all objects again");
+        relists.send_replace(());
+    }
+
+    candidate.claim(reading).await
+}
+
+fn log_failure(error: &kube::Error) {
+    if matches!(error, kube::Error::Api(status) if status.is_forbidden()) {
+        tracing::error!(%error, "failed to access leader Lease: the operator's Role must allow get, create and patch on it");
+    } else {
+        tracing::warn!(%error, "failed to acquire or renew leader Lease");
     }
 }
 
@@ -199,7 +199,7 @@ mod tests {
     use k8s_openapi::api::core::v1::ConfigMap;
     use kube::Api;
     use kube::api::{Patch, PatchParams};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::testing::{FakeApi, run_for};
@@ -217,12 +217,13 @@ mod tests {
     struct Replica {
         api: FakeApi,
         tenure: Tenure,
+        relists: Relists,
         shutdown: CancellationToken,
         tasks: RefCell<Vec<Weak<()>>>,
     }
 
     impl Replica {
-        async fn run(&self) -> Result<(), OperatorError> {
+        async fn run(&self) {
             let start = || {
                 let alive = Arc::new(());
                 self.tasks.borrow_mut().push(Arc::downgrade(&alive));
@@ -231,7 +232,8 @@ mod tests {
                     std::future::pending().await
                 }
             };
-            while_leading(self.api.client(), self.tenure.clone(), "lictor", "a", self.shutdown.clone(), start).await
+            let (client, tenure) = (self.api.client(), self.tenure.clone());
+            while_leading(client, tenure, &self.relists, ("lictor", "a"), self.shutdown.clone(), start).await;
         }
 
         /// For each task that was started, whether it still runs.
@@ -272,7 +274,7 @@ mod tests {
         assert_eq!(replica.tasks(), [false, true]);
         replica.write().await.expect("the leader again");
         replica.shutdown.cancel();
-        running.await.expect("a clean exit");
+        running.await;
         assert_eq!(replica.api.object(PATH).unwrap()["spec"]["holderIdentity"], Value::Null);
     }
 
@@ -289,7 +291,66 @@ mod tests {
         run_for(MINUTE, &mut running).await;
         assert_eq!(replica.tasks(), [false]);
         replica.shutdown.cancel();
-        running.await.expect("a clean exit");
+        running.await;
         assert_eq!(replica.api.object(PATH).unwrap()["spec"]["holderIdentity"], "b");
+    }
+
+    /// Writes the Lease as the replica `b` would, by a clock that is a year behind.
+    fn renew_as_other(api: &FakeApi, count: u32) {
+        let spec = json!({ "holderIdentity": "b", "renewTime": format!("2020-01-01T00:00:{count:02}.000000Z") });
+        api.hold(PATH, json!({ "metadata": { "name": "lictor-operator" }, "spec": spec }));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn holder_with_a_wrong_clock_keeps_the_lease_while_it_renews() {
+        let replica = Replica::default();
+        let mut running = Box::pin(replica.run());
+        for count in 0..20 {
+            renew_as_other(&replica.api, count);
+            run_for(RENEW_INTERVAL, &mut running).await;
+        }
+
+        run_for(Duration::from_secs(LEASE_SECONDS - 6), &mut running).await;
+        assert!(replica.tasks().is_empty());
+        run_for(Duration::from_secs(3), &mut running).await;
+        assert_eq!(replica.tasks(), [true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn released_lease_is_taken_within_two_seconds() {
+        let replica = Replica::default();
+        let mut running = Box::pin(replica.run());
+        renew_as_other(&replica.api, 0);
+        run_for(RENEW_INTERVAL, &mut running).await;
+
+        replica.api.hold(PATH, json!({ "metadata": { "name": "lictor-operator" }, "spec": {} }));
+        run_for(Duration::from_secs(2), &mut running).await;
+        assert_eq!(replica.tasks(), [true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_first_read_is_retried() {
+        let replica = Replica::default();
+        replica.api.fail_calls(0..1);
+
+        run_for(Duration::from_secs(3), Box::pin(replica.run())).await;
+        assert_eq!(replica.tasks().len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn older_lease_makes_the_caches_list_again_and_restarts_the_task() {
+        let replica = Replica::default();
+        let relists = replica.relists.subscribe();
+        let mut running = Box::pin(replica.run());
+        run_for(MINUTE, &mut running).await;
+        assert!(!relists.has_changed().unwrap());
+
+        replica.api.rewind();
+        let mut restored = replica.api.object(PATH).unwrap();
+        restored["metadata"]["resourceVersion"].take();
+        replica.api.hold(PATH, restored);
+        run_for(2 * RENEW_INTERVAL, &mut running).await;
+        assert!(relists.has_changed().unwrap());
+        assert_eq!(replica.tasks(), [false, true]);
     }
 }

@@ -95,6 +95,8 @@ pub mod shared {
     pub use crate::k8s::labels::{HEALTH_PORT, SIDECAR, parse_bool};
     pub use crate::k8s::names::{DNS_DOMAIN, HTTP_PORT, INJECTED_LABEL, Names};
     #[doc(hidden)]
+    pub use crate::k8s::salvage::{Salvaged, undecodable};
+    #[doc(hidden)]
     pub use crate::k8s::shared_identity::shared_identities;
 
     #[doc(hidden)]
@@ -122,7 +124,7 @@ pub enum OperatorError {
         /// Name of the Lease.
         lease: String,
     },
-    /// The Lease could not be read or created.
+    /// No longer returned: a replica that cannot access the Lease logs the cause and tries again.
     #[error("failed to access Lease {lease}: the operator's Role must allow get, create and patch on leases")]
     Lease {
         /// Name of the Lease.
@@ -164,11 +166,12 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
         let admitting = Box::pin(admitting);
         let admitting = async { admitting.await.map_err(OperatorError::Injector) };
         let tenure = leader_election::Tenure::default();
+        let relists = leader_election::Relists::default();
         let leading = leader_election::while_leading(
             client.clone(),
             tenure.clone(),
-            &settings.namespace,
-            &settings.pod_name,
+            &relists,
+            (&settings.namespace, &settings.pod_name),
             shutdown.clone(),
             || {
                 let (client, settings) = (tenure.fence(client.clone()), settings.clone());
@@ -177,16 +180,39 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
                 on_own_task(Box::pin(async move { controllers::run(client, settings, &caches, policy, authors).await }))
             },
         );
+        let leading = Box::pin(async {
+            leading.await;
+            Ok(())
+        });
+
         tokio::select! {
-            // A watch with backoff never returns.
-            () = caches.watch_datacenters(client.clone()) => Ok(()),
-            () = caches.watch_for_admission(client.clone()) => Ok(()),
-            () = Box::pin(caches.watch_definitions(client.clone())) => Ok(()),
-            () = policy.watch(client.clone()) => Ok(()),
+            () = Box::pin(watch_shared(&client, &caches, &policy, &relists)) => Ok(()),
             () = metrics::serve(caches.datacenters.clone(), tenure.clone()) => Ok(()),
-            ended = both(&shutdown, admitting, Box::pin(leading)) => ended,
+            ended = both(&shutdown, admitting, leading) => ended,
         }
     })
+}
+
+/// Fills the caches that every replica has, with new watches at each of `relists`. Never returns.
+async fn watch_shared(
+    client: &kube::Client,
+    caches: &cache::Caches,
+    policy: &policy::Watches,
+    relists: &leader_election::Relists,
+) {
+    let mut relist = relists.subscribe();
+
+    // A cache keeps its objects until the new list is complete.
+    loop {
+        tokio::select! {
+            () = Box::pin(caches.watch_datacenters(client.clone())) => {}
+            () = Box::pin(caches.watch_for_admission(client.clone())) => {}
+            () = Box::pin(caches.watch_definitions(client.clone())) => {}
+            () = Box::pin(policy.watch(client.clone())) => {}
+            // Cannot fail: the caller owns the sender.
+            _ = relist.changed() => {}
+        }
+    }
 }
 
 /// Runs the controllers on a task of their own, so that a long pass delays neither the Lease's renewal nor the webhook.

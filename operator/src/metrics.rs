@@ -11,7 +11,7 @@ mod datacenters;
 mod listener;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use kube::core::admission::AdmissionResponse;
@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::listener::{is_enabled, serve};
 use crate::k8s::names::Names;
+use crate::k8s::watch::Freshness;
 
 /// The label that names a ConsulDatacenter, as `NAMESPACE/NAME`.
 pub(crate) const DATACENTER_LABEL: &str = "lictor_datacenter";
@@ -31,6 +32,10 @@ const WEBHOOK_LISTENING: Family =
 const WEBHOOK_CERTIFICATE_EXPIRY: Family = Family::new(
     "lictor_operator_webhook_certificate_expiry_timestamp_seconds",
     "Unix time at which the webhook's certificate expires.",
+);
+const CACHE_AGE: Family = Family::new(
+    "lictor_operator_cache_age_seconds",
+    "Time since the API server last confirmed that the cache of a resource is current.",
 );
 const RECONCILES: Family = Family::new("lictor_operator_reconciles_total", "Reconciles by controller and result.");
 const RECONCILE_DURATION: Family = Family::new("lictor_operator_reconcile_duration_seconds", "Duration of reconciles.");
@@ -53,6 +58,7 @@ struct Values {
     webhook_certificate_expiry: Option<SystemTime>,
     /// By the value of [`DATACENTER_LABEL`].
     ghost_nodes: BTreeMap<String, usize>,
+    watches: Vec<Weak<Freshness>>,
 }
 
 /// The count of each result, and the durations of all.
@@ -74,6 +80,7 @@ impl Metrics {
             is_webhook_listening: false,
             webhook_certificate_expiry: None,
             ghost_nodes: BTreeMap::new(),
+            watches: Vec::new(),
         }))
     }
 
@@ -101,6 +108,14 @@ impl Metrics {
     /// Records when the certificate that the webhook serves expires.
     pub(crate) fn set_webhook_certificate_expiry(&self, expiry: Option<SystemTime>) {
         self.values().webhook_certificate_expiry = expiry;
+    }
+
+    /// Exports the age of a watch for as long as it runs.
+    pub(crate) fn add_watch(&self, freshness: &Arc<Freshness>) {
+        let watches = &mut self.values().watches;
+
+        watches.retain(|watch| watch.strong_count() > 0);
+        watches.push(Arc::downgrade(freshness));
     }
 
     /// Sets or removes a datacenter's count of catalog nodes without a pod.
@@ -134,6 +149,9 @@ impl Metrics {
         {
             out.gauge(WEBHOOK_CERTIFICATE_EXPIRY, &[], expiry.as_secs());
         }
+        for (resource, age) in values.cache_ages() {
+            out.gauge(CACHE_AGE, &[("resource", &resource)], age.as_secs());
+        }
         for (controller, operations) in &values.reconciles {
             let families = [RECONCILES, RECONCILE_DURATION];
             operations.render(&mut out, families, ("controller", controller), RECONCILE_RESULTS);
@@ -154,6 +172,19 @@ impl Metrics {
 
     fn values(&self) -> MutexGuard<'_, Values> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Values {
+    /// For each resource, the age of its oldest watch.
+    fn cache_ages(&self) -> BTreeMap<String, Duration> {
+        let mut ages = BTreeMap::<_, Duration>::new();
+        for watch in self.watches.iter().filter_map(Weak::upgrade) {
+            let oldest = ages.entry(watch.resource.clone()).or_default();
+            *oldest = watch.age().max(*oldest);
+        }
+
+        ages
     }
 }
 

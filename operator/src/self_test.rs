@@ -6,11 +6,11 @@ use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use kube::api::ListParams;
 use kube::{Api, Client};
 use lictor_client::ClientSettings;
-use lictor_crds::v1alpha1::ConsulDatacenter;
 use tokio::time::Instant;
 
 use crate::k8s::api_client::{self, CALL_TIMEOUT};
 use crate::k8s::names::Names;
+use crate::k8s::salvage::Salvaged;
 use crate::settings::OperatorSettings;
 
 /// How long the checks may fail: a new datacenter needs time to start.
@@ -56,9 +56,9 @@ async fn webhook(client: &Client, settings: &OperatorSettings) -> Result<String,
 }
 
 async fn datacenters(client: &Client) -> Result<Vec<String>, String> {
-    let all = Api::<ConsulDatacenter>::all(client.clone()).list(&ListParams::default()).await;
+    let all = Api::<Salvaged>::all(client.clone()).list(&ListParams::default()).await;
     let all = all.map_err(|error| format!("failed to list ConsulDatacenters; is the CRD installed? {error}"))?;
-    let check = |datacenter: &ConsulDatacenter| {
+    let check = |Salvaged(datacenter): &Salvaged| {
         let Names { namespace, name } = Names::new(datacenter);
         let mut conditions = datacenter.status.iter().flat_map(|status| &status.conditions);
         match conditions.find(|condition| condition.type_ == "Ready") {

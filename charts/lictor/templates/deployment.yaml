@@ -99,6 +99,10 @@ spec:
             - name: LICTOR_NAMESPACE_BUDGETS
               value: {{ toJson . | quote }}
             {{- end }}
+            {{- with .Values.relistInterval }}
+            - name: LICTOR_RELIST_INTERVAL
+              value: {{ . | quote }}
+            {{- end }}
             - name: LICTOR_ASSIGNED_UIDS
               value: {{ include "lictor.assignedUIDs" . | quote }}
             - name: LICTOR_DEPLOYMENT
@@ -163,6 +167,8 @@ metadata:
   labels: {{- include "lictor.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
+  # A replica that is not ready serves nothing, and must not block a drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- include "lictor.selector" . | nindent 6 }}
 ---

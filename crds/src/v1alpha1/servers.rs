@@ -70,15 +70,13 @@ pub struct Servers {
      (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)"
 ).message("spec.servers.storage.storageClassName is immutable: volumes cannot move between classes"))]
 pub struct Storage {
-    /// Volume size. Can be increased if the StorageClass allows volume expansion. Cannot be decreased.
+    /// Volume size. Can be increased if the StorageClass allows volume expansion. Volumes never shrink: after a
+    /// decrease they keep their size, and `StorageReady` says so.
     #[serde(default = "default_storage_size")]
     #[schemars(with = "String", length(min = 1, max = 32))]
     #[x_kube(validation = Rule::new("isQuantity(self)").message(
         "spec.servers.storage.size must be a quantity such as 10Gi"
     ))]
-    #[x_kube(validation = Rule::new(
-        "!isQuantity(self) || !isQuantity(oldSelf) || quantity(self).compareTo(quantity(oldSelf)) >= 0"
-    ).message("spec.servers.storage.size cannot be decreased: volumes cannot shrink"))]
     pub size: Quantity,
 
     /// StorageClass of the volumes. Defaults to the cluster's default class. Immutable.

@@ -78,8 +78,8 @@ impl Publishers {
         // Cannot fail: `self` owns the sender.
         let namespace = self.needed_in.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         let _slices = self.caches.slices.demand();
-        let _zones = self.caches.zones.demand();
-        ranges::run(&self.client, &namespace.unwrap_or_default(), &self.header).await;
+        let _nodes = self.caches.nodes.demand();
+        ranges::run(&self.client, &namespace.unwrap_or_default(), &self.caches.nodes, &self.header).await;
     }
 
     async fn supervise(&self) {
@@ -137,7 +137,7 @@ impl Publishers {
         let ranges = self.header.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         tokio::join!(self.caches.find_earlier_exits(&self.client), self.caches.consul_pods.synced());
         // Late zones only cost a second write of the pods' rows.
-        let _ = tokio::time::timeout(std::time::Duration::from_secs(2), self.caches.zones.synced()).await;
+        let _ = tokio::time::timeout(std::time::Duration::from_secs(2), self.caches.nodes.synced()).await;
 
         let is_current = || {
             let has_same_settings = |it: Arc<ConsulDatacenter>| {

@@ -32,6 +32,8 @@ use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
+use kube::core::DeserializeGuard;
+use kube::core::error_boundary::InvalidObject;
 use kube::runtime::watcher;
 use kube::{Api, Client, Resource, ResourceExt};
 use lictor_crds::backups::{ConsulBackup, ConsulBackupSchedule, ConsulRestore};
@@ -102,13 +104,23 @@ where
     K: Resource<DynamicType = ()> + Clone + Debug + PartialEq + DeserializeOwned + Send + 'static,
 {
     let name = format!("{}.{}", K::plural(&()), K::group(&()));
-    let trim = |object: &K| {
-        let mut object = object.clone();
+    let trim = |object: &DeserializeGuard<K>| {
+        let mut object = decoded(object.clone())?;
         (object.meta_mut().managed_fields, object.meta_mut().annotations) = (None, None);
         Some(object)
     };
-    let follow = || cache.follow(Api::<K>::all(client.clone()), watcher::Config::default(), trim);
+    let follow = || cache.follow(Api::<DeserializeGuard<K>>::all(client.clone()), watcher::Config::default(), trim);
     cache.while_defined(&caches.definitions, &name, follow).await;
+}
+
+/// An object that its schema admits and its type does not is skipped, so that it stops no other.
+fn decoded<K: Resource<DynamicType = ()>>(object: DeserializeGuard<K>) -> Option<K> {
+    let skipped = |invalid: &InvalidObject| {
+        let (namespace, name) = (&invalid.metadata.namespace, &invalid.metadata.name);
+        tracing::warn!(kind = %K::kind(&()), namespace, name, error = invalid.error, "ignoring an object that cannot be decoded");
+    };
+
+    object.0.inspect_err(skipped).ok()
 }
 
 async fn schedule(context: &Context, watches: &Watches, datacenters: &Cache<ConsulDatacenter>) {
@@ -216,10 +228,12 @@ async fn list<K>(jobs: &Jobs<'_>) -> Result<Vec<K>, ApiError>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
 {
-    let mut items = match jobs.api::<K>().list(&ListParams::default()).await {
+    let items = match jobs.api::<DeserializeGuard<K>>().list(&ListParams::default()).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
         listed => listed.map_err(ApiError::of("list", &K::plural(&())))?.items,
     };
+
+    let mut items: Vec<K> = items.into_iter().filter_map(|item| item.0.ok()).collect();
     items.sort_by_key(|item| (item.creation_timestamp(), item.name_any()));
     Ok(items)
 }

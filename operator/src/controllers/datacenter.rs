@@ -45,11 +45,13 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use futures_util::{StreamExt, future};
 use k8s_openapi::api::apps::v1::StatefulSet;
+use kube::core::PartialObjectMeta;
 use kube::runtime::controller::{self, Action, Controller};
-use kube::runtime::reflector::Store;
-use kube::runtime::watcher;
+use kube::runtime::reflector::{self, Store};
+use kube::runtime::watcher::Event;
+use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client};
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_runtime::{Backoff, Clock, Rng};
@@ -71,6 +73,8 @@ use crate::k8s::cache::{Cache, CachedNamespace, OnDemand};
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
 use crate::k8s::names::{MANAGED_SELECTOR, Names};
+use crate::k8s::salvage::{Salvaged, undecodable};
+use crate::k8s::watch::events;
 use crate::servers::{Connector, ServerError};
 use crate::settings::OperatorSettings;
 use crate::supervisor::Reconciles;
@@ -138,8 +142,23 @@ pub(crate) enum Error {
 
 /// Watches the datacenters and their StatefulSets, once it runs.
 pub(super) fn controller(client: &Client) -> Controller<ConsulDatacenter> {
-    Controller::new(Api::all(client.clone()), watcher::Config::default())
-        .owns(Api::<StatefulSet>::all(client.clone()), watcher::Config::default().labels(MANAGED_SELECTOR))
+    // `events` has logged each error, and backs off by itself.
+    let datacenters = events(Api::<Salvaged>::all(client.clone()), watcher::Config::default());
+    let datacenters = datacenters.filter_map(|event| future::ready(event.ok())).map(|event| match event {
+        Event::Init => Ok(Event::Init),
+        Event::InitApply(Salvaged(datacenter)) => Ok(Event::InitApply(datacenter)),
+        Event::InitDone => Ok(Event::InitDone),
+        Event::Apply(Salvaged(datacenter)) => Ok(Event::Apply(datacenter)),
+        Event::Delete(Salvaged(datacenter)) => Ok(Event::Delete(datacenter)),
+    });
+
+    let ours = watcher::Config::default().labels(MANAGED_SELECTOR);
+    let stateful_sets = events(Api::<PartialObjectMeta<StatefulSet>>::all(client.clone()), ours);
+    let stateful_sets = stateful_sets.filter(|event| future::ready(event.is_ok())).touched_objects();
+
+    let (store, writer) = reflector::store();
+    Controller::for_stream(datacenters.reflect(writer).applied_objects(), store)
+        .owns_stream(stateful_sets)
         .with_config(controller::Config::default().concurrency(CONCURRENCY))
 }
 
@@ -154,9 +173,6 @@ pub(super) async fn run(controller: Controller<ConsulDatacenter>, context: Conte
     results
         .for_each(|result| async move {
             match result {
-                Err(controller::Error::QueueError(error)) => {
-                    tracing::warn!(%error, "datacenter watch failed; retrying")
-                }
                 // A failed reconcile has been logged.
                 Ok(_) | Err(controller::Error::ReconcilerFailed(..)) => {}
                 Err(error) => tracing::debug!(%error, "reconcile was skipped"),
@@ -182,9 +198,9 @@ async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) 
 
     // The watch cache may lack `spec.paused`, or the status that the previous reconcile wrote.
     let Names { namespace, name } = Names::new(&cached);
-    let datacenters = Api::<ConsulDatacenter>::namespaced(context.client.clone(), &namespace);
+    let datacenters = Api::<Salvaged>::namespaced(context.client.clone(), &namespace);
     let datacenter = match datacenters.get_opt(&name).await.map_err(ApiError::of("read ConsulDatacenter", &name))? {
-        Some(datacenter) if datacenter.metadata.deletion_timestamp.is_none() => datacenter,
+        Some(Salvaged(datacenter)) if datacenter.metadata.deletion_timestamp.is_none() => datacenter,
         // Kubernetes deletes the objects that a deleted datacenter owns.
         _ => return Ok(Action::await_change()),
     };
@@ -192,6 +208,12 @@ async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) 
     // The operator may not even read the objects of such a namespace.
     if !assignment::is_in_scope(&datacenter) {
         let status = status::not_allowed(&datacenter, context.clock.now());
+        status::report(&context, &datacenter, status).await.map_err(ApiError::of("update the status of", &name))?;
+        return Ok(Action::await_change());
+    }
+
+    if let Some(problem) = undecodable(&datacenter) {
+        let status = status::undecodable(&datacenter, problem, context.clock.now());
         status::report(&context, &datacenter, status).await.map_err(ApiError::of("update the status of", &name))?;
         return Ok(Action::await_change());
     }

@@ -10,6 +10,7 @@
 mod definitions;
 mod exits;
 pub(crate) mod hosts;
+pub(crate) mod nodes;
 mod objects;
 mod on_demand;
 mod restores;
@@ -21,13 +22,11 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
-use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, Resource, ResourceExt};
 use lictor_crds::v1alpha1::{ConsulDatacenter, INJECT_LABEL};
@@ -41,6 +40,8 @@ use crate::k8s::ingresses::IngressTarget;
 use crate::k8s::labels::CONSUL_STATUS;
 use crate::k8s::names::INJECTED_LABEL;
 use crate::k8s::network_policy;
+use crate::k8s::salvage::Salvaged;
+use crate::k8s::watch::{RECOVERED_AFTER, events};
 
 pub(crate) use definitions::Definition;
 pub(crate) use objects::CachedPod;
@@ -52,10 +53,6 @@ pub(crate) use restores::Restores;
 use updates::Subscribers;
 pub(crate) use updates::Updates;
 
-/// Objects per page of a list. A page is decoded in full before it is trimmed.
-const PAGE_SIZE: u32 = 100;
-/// The longest backoff of a watch. One that has not failed again by then has reconnected.
-const WATCH_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Field selector that excludes terminated pods, so the watch reports termination as a deletion.
 const NOT_ENDED: &str = "status.phase!=Succeeded,status.phase!=Failed";
 
@@ -80,8 +77,8 @@ pub(crate) struct Caches {
     pub consul_pods: Cache<String>,
     /// Filled on the leader only, while the address table, catalog sync or gateways need it.
     pub slices: OnDemand<slices::CachedSlice>,
-    /// The zone of each node that has one. Filled on the leader only, while the address table needs it.
-    pub zones: OnDemand<String>,
+    /// Filled on the leader only, while the address table needs it.
+    pub nodes: OnDemand<nodes::CachedNode>,
     /// Filled on the leader only, while node agents need it.
     pub hosts: OnDemand<hosts::Host>,
     /// For each datacenter, the Services that have a scope in its route table. Filled by that table's publisher.
@@ -120,7 +117,7 @@ impl Caches {
 
     /// Fills the datacenter cache with those that the chart allows. Never returns.
     pub(crate) async fn watch_datacenters(&self, client: Client) {
-        let trim = |datacenter: &ConsulDatacenter| {
+        let trim = |Salvaged(datacenter): &Salvaged| {
             let mut datacenter = datacenter.clone();
             datacenter.metadata.managed_fields = None;
             Some(datacenter).filter(is_in_scope)
@@ -209,8 +206,7 @@ impl Caches {
         tokio::join!(
             self.slices.serve(Api::<EndpointSlice>::all(client.clone()), slices::trim),
             self.hosts.serve(Api::<Node>::all(client.clone()), hosts::trim),
-            self.zones
-                .serve(Api::<Node>::all(client), |node| node.labels().get("topology.kubernetes.io/zone").cloned()),
+            self.nodes.serve(Api::<Node>::all(client), nodes::trim),
         );
     }
 }
@@ -262,7 +258,7 @@ impl<T: PartialEq> Cache<T> {
 
     /// Whether the cache holds a complete list, and its watch works.
     pub(crate) fn is_current(&self) -> bool {
-        self.is_listed() && self.2.borrow().is_none_or(|at| at.elapsed() > WATCH_BACKOFF_MAX)
+        self.is_listed() && self.2.borrow().is_none_or(|at| at.elapsed() > RECOVERED_AFTER)
     }
 
     /// Holds a complete list without any object.
@@ -280,17 +276,15 @@ impl<T: PartialEq> Cache<T> {
     where
         K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
     {
-        let resource = api.resource_url().to_owned();
-        let mut events = watcher::watcher(api, config.page_size(PAGE_SIZE)).default_backoff().boxed();
+        let mut events = events(api, config);
         let mut listed = Objects::new();
         while let Some(event) = events.next().await {
             // A list in progress has not reached the cache yet.
             if !matches!(event, Ok(Event::Init | Event::InitApply(_))) {
                 self.2.send_replace(event.is_err().then(Instant::now));
             }
-            match event {
-                Ok(event) => self.apply(event, &mut listed, trim),
-                Err(error) => tracing::warn!(resource, %error, "watch failed; retrying"),
+            if let Ok(event) = event {
+                self.apply(event, &mut listed, trim);
             }
         }
     }

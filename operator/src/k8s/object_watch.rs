@@ -6,8 +6,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, SelectAll};
 use kube::Api;
 use kube::api::DynamicObject;
-use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{self, Event, watcher};
+use kube::runtime::watcher::{self, Event};
 use tokio::time::sleep;
 
 /// Bounds the rate of repairs if another controller undoes each one.
@@ -21,14 +20,10 @@ impl ObjectWatch {
     /// Also watches the object `name`, which need not exist.
     pub(crate) fn add(&mut self, api: Api<DynamicObject>, name: &str) {
         let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
-        let changes = watcher(api, config).default_backoff().filter_map(|event| async move {
+        let changes = super::watch::events(api, config).filter_map(|event| async move {
             match event {
                 Ok(Event::Apply(_) | Event::Delete(_) | Event::InitDone) => Some(()),
-                Ok(Event::Init | Event::InitApply(_)) => None,
-                Err(error) => {
-                    tracing::warn!(%error, "watch failed; retrying");
-                    None
-                }
+                Ok(Event::Init | Event::InitApply(_)) | Err(_) => None,
             }
         });
 

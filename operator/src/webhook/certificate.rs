@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
@@ -250,29 +250,44 @@ async fn set_bundle(
 ) -> Result<(), CertificateError> {
     let configurations = Api::<DynamicObject>::all_with(client.clone(), &kind);
     let stored = configurations.get(name).await?;
-    let (webhooks, bundle) = (stored.data["webhooks"].as_array().into_iter().flatten(), json!(bundle));
-    let path_of = |webhook: &Value| secret_path.filter(|_| webhook["name"] == super::authors::NAME);
-    let is_current = |webhook: &Value| {
-        let config = &webhook["clientConfig"];
-        config["caBundle"] == bundle && path_of(webhook).is_none_or(|path| config["service"]["path"] == path)
-    };
-    if webhooks.clone().all(is_current) {
+    let changes = changes_to(&stored, &json!(bundle), secret_path);
+    if changes.is_empty() {
         return Ok(());
     }
-    // Apply only the list key and our fields, so that the chart keeps ownership of the rest.
-    let own_fields = |webhook: &Value| {
-        let mut fields = json!({ "name": webhook["name"], "clientConfig": { "caBundle": bundle } });
-        if let Some(path) = path_of(webhook) {
-            fields["clientConfig"]["service"]["path"] = path.into();
-        }
-        fields
-    };
-    let webhooks: Vec<_> = webhooks.map(own_fields).collect();
-    let patch = json!({ "apiVersion": kind.api_version, "kind": kind.kind, "metadata": { "name": name }, "webhooks": webhooks });
-    let params = PatchParams::apply(FIELD_MANAGER).force();
-    configurations.patch(name, &params, &Patch::Apply(&patch)).await?;
+
+    // Not an apply: that would own each entry of `webhooks`, which the chart could then never remove.
+    let unchanged = json!({ "op": "replace", "path": "/metadata/resourceVersion", "value": stored.resource_version() });
+    let patch = serde_json::from_value(json!([vec![unchanged], changes].concat())).map_err(kube::Error::SerdeError)?;
+    let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
+    configurations.patch(name, &params, &Patch::<()>::Json(patch)).await?;
+
     tracing::info!(kind = kind.kind, configuration = name, "updated webhook caBundle");
     Ok(())
+}
+
+/// The operations of a JSON patch that give each webhook of `stored` the operator's fields.
+fn changes_to(stored: &DynamicObject, bundle: &Value, secret_path: Option<&str>) -> Vec<Value> {
+    let mut changes = Vec::new();
+
+    for (position, webhook) in stored.data["webhooks"].as_array().into_iter().flatten().enumerate() {
+        let path = secret_path.filter(|_| webhook["name"] == super::authors::NAME);
+        for (field, desired) in [("/caBundle", Some(bundle.clone())), ("/service/path", path.map(Value::from))] {
+            if desired.is_some() && webhook["clientConfig"].pointer(field) != desired.as_ref() {
+                let path = format!("/webhooks/{position}/clientConfig{field}");
+                changes.push(json!({ "op": "add", "path": path, "value": desired }));
+            }
+        }
+    }
+
+    // Operators of 0.6.0 and older have applied these fields, and so own the entries.
+    let is_our_apply = |entry: &ManagedFieldsEntry| {
+        entry.manager.as_deref() == Some(FIELD_MANAGER) && entry.operation.as_deref() == Some("Apply")
+    };
+    if let Some(position) = stored.managed_fields().iter().position(is_our_apply) {
+        changes.push(json!({ "op": "remove", "path": format!("/metadata/managedFields/{position}") }));
+    }
+
+    changes
 }
 
 fn expiry(data: &BTreeMap<String, ByteString>) -> Option<SystemTime> {
@@ -351,6 +366,20 @@ mod tests {
         let secret = look(&FakeApi::default().client(), &settings(), Some(served.clone()), now).await.expect("created");
 
         assert!(secret.data.expect("data")["bundle.crt"].0.ends_with(&served.0));
+    }
+
+    #[test]
+    fn apply_of_an_older_operator_is_disowned_even_if_the_bundle_is_current() {
+        let stored = |managers: Value| {
+            let webhooks = json!([{ "name": "a", "clientConfig": { "caBundle": "current" } }]);
+            serde_json::from_value(json!({ "metadata": { "managedFields": managers }, "webhooks": webhooks })).unwrap()
+        };
+        let helm = json!({ "manager": "helm", "operation": "Apply" });
+        let own = |operation: &str| json!({ "manager": FIELD_MANAGER, "operation": operation });
+
+        let changes = changes_to(&stored(json!([helm, own("Apply")])), &json!("current"), None);
+        assert_eq!(changes, [json!({ "op": "remove", "path": "/metadata/managedFields/1" })]);
+        assert!(changes_to(&stored(json!([helm, own("Update")])), &json!("current"), None).is_empty());
     }
 
     #[test]

@@ -115,6 +115,11 @@ impl FakeApi {
         is_alive
     }
 
+    /// Counts resource versions from the start again, as a restored etcd does.
+    pub fn rewind(&self) {
+        self.stored().changes = 0;
+    }
+
     /// Deletes the object at `path`.
     pub fn lose(&self, path: &str) {
         self.stored().objects.remove(path).expect("it was there");
@@ -204,6 +209,14 @@ impl Stored {
             Method::POST => (201, self.store(path, body)),
             Method::PUT if before.is_none() => error_status(404, "NotFound"),
             Method::PUT => (200, self.store(path, body)),
+            Method::PATCH if body.is_array() => {
+                let mut object = before.cloned().unwrap_or_default();
+                let operations: json_patch::Patch = serde_json::from_value(body).expect("a JSON patch");
+                match json_patch::patch(&mut object, &operations) {
+                    Ok(()) => (200, self.store(path, object)),
+                    Err(error) => error_status(422, &error.to_string()),
+                }
+            }
             Method::PATCH => {
                 let is_apply = request.headers[http::header::CONTENT_TYPE] == "application/apply-patch+yaml";
                 self.patch(path, is_apply.then_some(query), body)

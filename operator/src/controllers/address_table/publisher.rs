@@ -16,6 +16,7 @@ use super::on_demand::{Coverage, prefetched};
 use super::store::{self, Stored};
 use super::warnings::Warning;
 use crate::controllers::kv::CHECK_INTERVAL;
+use crate::k8s::cache::nodes::CachedNode;
 use crate::k8s::cache::slices::CachedSlice;
 use crate::k8s::cache::{CachedNamespace, CachedPod, CachedService, Caches, Key, Updates};
 use crate::k8s::cluster;
@@ -44,7 +45,7 @@ struct Sources {
     services: Updates<CachedService>,
     pods: Updates<CachedPod>,
     consul_pods: Updates<String>,
-    zones: Updates<String>,
+    nodes: Updates<CachedNode>,
     slices: Updates<CachedSlice>,
     routed_services: Updates<BTreeSet<Key>>,
 }
@@ -124,7 +125,12 @@ impl Publisher<'_> {
             update.old.iter().for_each(|uid| index.set_consul_pod(uid, false));
             update.new.iter().for_each(|uid| index.set_consul_pod(uid, true));
         }
-        index.set_zones(sources.zones.take().into_iter().map(|((_, node), update)| (node, update.new)).collect());
+        let zone_of = |node: Option<Arc<CachedNode>>| node?.zone.clone();
+        let zones = sources.nodes.take().into_iter().filter_map(|((_, node), update)| {
+            let zone = zone_of(update.new);
+            (zone != zone_of(update.old)).then_some((node, zone))
+        });
+        index.set_zones(zones.collect());
         let routed = key.as_ref().and_then(|key| sources.routed_services.take().remove(key)?.new);
         routed.into_iter().for_each(|services| index.set_routed((*services).clone()));
         sources.services.take().into_iter().for_each(|(key, update)| index.set_service(key, update.new));
@@ -138,13 +144,13 @@ impl Publisher<'_> {
 }
 
 impl Sources {
-    fn of(Caches { namespaces, services, pods, consul_pods, zones, slices, routed_services, .. }: &Caches) -> Self {
+    fn of(Caches { namespaces, services, pods, consul_pods, nodes, slices, routed_services, .. }: &Caches) -> Self {
         Self {
             namespaces: namespaces.updates(),
             services: services.updates(),
             pods: pods.updates(),
             consul_pods: consul_pods.updates(),
-            zones: zones.updates(),
+            nodes: nodes.updates(),
             slices: slices.updates(),
             routed_services: routed_services.updates(),
         }
@@ -156,7 +162,7 @@ impl Sources {
             () = self.services.pending() => {}
             () = self.pods.pending() => {}
             () = self.consul_pods.pending() => {}
-            () = self.zones.pending() => {}
+            () = self.nodes.pending() => {}
             () = self.slices.pending() => {}
             () = self.routed_services.pending() => {}
         }

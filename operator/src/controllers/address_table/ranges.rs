@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client};
@@ -11,15 +11,15 @@ use lictor_types::address_table::Header;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::k8s::cache::Cache;
+use crate::k8s::cache::nodes::CachedNode;
 use crate::supervisor::Reconciles;
 
-/// Interval between two discoveries. Ranges change when a node joins.
+/// Interval between two discoveries of the Service ranges.
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Between failed discoveries.
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(5) };
 const DISCOVERY_LIMIT: Duration = Duration::from_secs(60);
-/// Nodes per page of the list. A node object has tens of kilobytes.
-const PAGE_SIZE: u32 = 50;
 /// One reserved address per family, which is in no Service range. It is only named in a dry run, never dialled.
 const OUTSIDE_ADDRESSES: [(&str, &str); 2] = [("IPv4", "192.0.2.1"), ("IPv6", "100::1")];
 
@@ -34,16 +34,38 @@ enum DiscoveryError {
 }
 
 /// Keeps `header` current. `namespace` is one in which the operator may create Services. Never returns.
-pub(super) async fn run(client: &Client, namespace: &str, header: &watch::Sender<Option<Header>>) {
-    let discover = || async move {
-        let service_ranges = service_ranges(client, namespace).await?;
-        let observed = Header { service_ranges, pod_ranges: pod_ranges(client).await? };
-        header.send_if_modified(|header| header.replace(observed.clone()) != Some(observed));
-        Ok(())
+pub(super) async fn run(
+    client: &Client,
+    namespace: &str,
+    nodes: &Cache<CachedNode>,
+    header: &watch::Sender<Option<Header>>,
+) {
+    let (discovered, mut services) = watch::channel(None);
+    let discover = || async {
+        let ranges = timeout(DISCOVERY_LIMIT, service_ranges(client, namespace)).await;
+        discovered.send_replace(Some(ranges.map_err(|_| DiscoveryError::TimedOut)??));
+        Ok::<_, DiscoveryError>(())
     };
-    let reconcile =
-        || async move { timeout(DISCOVERY_LIMIT, discover()).await.unwrap_or(Err(DiscoveryError::TimedOut)) };
-    Reconciles::of_cluster("address ranges", BACKOFF).repeat(INTERVAL, reconcile).await;
+
+    let publish = async {
+        let mut node_changes = nodes.changes();
+        loop {
+            if let (Some(service_ranges), Some(nodes)) = (services.borrow_and_update().clone(), nodes.listed()) {
+                let pod_ranges = nodes.iter().flat_map(|node| node.pod_ranges.clone()).collect();
+                let observed = Header { service_ranges, pod_ranges };
+                header.send_if_modified(|header| header.replace(observed.clone()) != Some(observed));
+            }
+
+            tokio::select! {
+                () = node_changes.next() => {}
+                // Cannot fail: this function owns the sender.
+                _ = services.changed() => {}
+            }
+        }
+    };
+
+    let reconciles = Reconciles::of_cluster("address ranges", BACKOFF);
+    tokio::join!(reconciles.repeat(INTERVAL, discover), publish);
 }
 
 async fn service_ranges(client: &Client, namespace: &str) -> Result<Vec<String>, DiscoveryError> {
@@ -81,17 +103,4 @@ async fn service_ranges(client: &Client, namespace: &str) -> Result<Vec<String>,
 pub(super) fn range_in(message: &str) -> Option<String> {
     let range = message.split_once("The range of valid IPs is ")?.1.split_whitespace().next()?;
     range.parse::<Cidr>().is_ok().then(|| range.to_owned())
-}
-
-async fn pod_ranges(client: &Client) -> Result<Vec<String>, kube::Error> {
-    let (nodes, mut params) = (Api::<Node>::all(client.clone()), ListParams::default().limit(PAGE_SIZE));
-    let mut ranges = Vec::new();
-    loop {
-        let page = nodes.list(&params).await?;
-        ranges.extend(page.items.into_iter().filter_map(|node| node.spec?.pod_cidrs).flatten());
-        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-        if params.continue_token.is_none() {
-            return Ok(ranges);
-        }
-    }
 }

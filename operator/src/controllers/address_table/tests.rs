@@ -387,7 +387,7 @@ async fn failed_write_is_not_repeated_before_the_table_is_read_from_the_next_ser
     caches.slices.seed("apps", "web", None);
     caches.pods.seed("apps", "web", None);
     caches.consul_pods.list_nothing();
-    caches.zones.list_nothing();
+    caches.nodes.list_nothing();
     api.hold("/apis/networking.k8s.io/v1/servicecidrs/a", json!({ "spec": { "cidrs": ["10.96.0.0/16"] } }));
     let calls = Arc::new(std::sync::Mutex::new(Vec::new()));
     let record = calls.clone();

@@ -7,12 +7,13 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Resource};
-use lictor_crds::v1alpha1::{ConsulDatacenter, SyncProgress};
+use lictor_crds::v1alpha1::SyncProgress;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::job::{Job, SyncError};
 use crate::k8s::names::Names;
+use crate::k8s::salvage::Salvaged;
 
 /// Minimum interval between two updates. Each status write causes a reconcile of the datacenter.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -146,7 +147,7 @@ pub(super) async fn clear(job: &Job<'_>) {
 pub(super) async fn patch(job: &Job<'_>, fields: Value) -> Result<(), kube::Error> {
     let Names { namespace, name } = Names::new(&job.datacenter);
     let patch = json!({ "status": { "sync": { job.direction.key(): fields } } });
-    let datacenters = Api::<ConsulDatacenter>::namespaced(job.context.client.clone(), &namespace);
+    let datacenters = Api::<Salvaged>::namespaced(job.context.client.clone(), &namespace);
     datacenters.patch_status(&name, &PatchParams::default(), &Patch::Merge(&patch)).await.map(drop)
 }
 

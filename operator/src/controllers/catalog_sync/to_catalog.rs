@@ -14,7 +14,7 @@ mod tests;
 use std::time::Duration;
 
 use kube::Api;
-use lictor_crds::v1alpha1::{ConsulDatacenter, ToCatalog};
+use lictor_crds::v1alpha1::ToCatalog;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,6 +23,7 @@ use super::{DEBOUNCE, SPEC_INTERVAL, report};
 use crate::k8s::cache::sync_fields::ServiceKind;
 use crate::k8s::cache::{Caches, Demand};
 use crate::k8s::names::Names;
+use crate::k8s::salvage::Salvaged;
 use crate::servers::{Pool, Servers};
 pub(crate) use definition::{check_unreserved, review};
 use plan::{Namespaces, Owners, Sources, Taken};
@@ -64,7 +65,7 @@ async fn attempt(
     let servers = job.connect(pool).await?;
     // The cache may lack what the previous job recorded.
     let Names { namespace, name } = Names::new(&job.datacenter);
-    let live = Api::<ConsulDatacenter>::namespaced(job.context.client.clone(), &namespace).get(&name).await?;
+    let Salvaged(live) = Api::<Salvaged>::namespaced(job.context.client.clone(), &namespace).get(&name).await?;
     let recorded = Direction::ToCatalog.progress(&live).and_then(|progress| progress.node_name.as_ref());
     let desired = settings.map(|settings| &settings.node_name);
     if recorded != desired {

@@ -15,6 +15,7 @@ use super::flow::Flow;
 use super::keys::KeysError;
 use super::server_ca::{Ca, CaState, Origin, Progress, normalized};
 use super::status::{Blocker, Outcome};
+use super::validate::ValidationError;
 use super::{Error, Pass, apply, build, certificate, confirmation, federation};
 use crate::k8s::error::ApiError;
 use crate::k8s::names::INJECTED_LABEL;
@@ -55,6 +56,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<
             return Ok(Flow::Stop { reason: "there is no usable server CA" });
         }
         (Some(mut ca_state), given) => {
+            ca_state.drop_expired(pass.now).map_err(in_secret)?;
             if let Some(next) = ca_state.next() {
                 if ca_state.record.phase == TlsPhase::DropOld {
                     lagging = federation::lagging_secondaries(pass, next).await;
@@ -72,6 +74,12 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<
         }
     };
     let mut not_after = ca_state.issuing().0.not_after().map_err(in_secret)?;
+    if not_after <= pass.now {
+        let error = ValidationError::CaExpired { at: whole_second(not_after).to_string() };
+        outcome.conditions.push(Condition::new("TLSReady", false, error.reason(), error.to_string()));
+        outcome.validation_error = Some(error);
+        return Ok(Flow::Stop { reason: "the server CA has expired" });
+    }
     if stale_pods > 0 || !lagging.is_empty() {
         not_after = not_after.min(ca_state.current().not_after().map_err(in_secret)?);
     }

@@ -203,6 +203,20 @@ impl CaState {
         Ok(())
     }
 
+    /// Ends a rotation whose old CA has expired before the servers left it. No pod would ever open its gate.
+    pub(super) fn drop_expired(&mut self, now: SystemTime) -> Result<(), CaError> {
+        if self.record.phase == TlsPhase::TrustBoth
+            && self.current.not_after()? <= now
+            && let Some(next) = self.next.take()
+        {
+            self.current = next;
+            self.cross = None;
+            self.record.phase = TlsPhase::Stable;
+        }
+
+        Ok(())
+    }
+
     /// Whether a rotation has just ended, and the spec has requested another one meanwhile.
     pub(super) fn is_behind(&self, spec: &ConsulDatacenterSpec) -> bool {
         self.record.phase == TlsPhase::Stable && spec.tls.rotation > self.record.rotation

@@ -16,6 +16,7 @@ use super::observation::Observation;
 use super::validate::ValidationError;
 use super::{Context, Pass, rolling_update, volumes};
 use crate::k8s::names::Names;
+use crate::k8s::salvage::Salvaged;
 
 /// Field manager for the status, separate from the one for all other resources.
 const STATUS_MANAGER: &str = "lictor-operator-status";
@@ -50,6 +51,7 @@ const WARNINGS: &[&str] = &[
     "ServersTooOld",
     "VolumeFull",
     "VolumeAlmostFull",
+    "VolumesLarger",
     "NamespaceConflict",
     "NoProfile",
     "NotTransparent",
@@ -179,13 +181,30 @@ pub(super) fn failed(datacenter: &ConsulDatacenter, why: String, now: SystemTime
 
 /// The status of a datacenter outside the chart's `datacenterNamespaces`.
 pub(super) fn not_allowed(datacenter: &ConsulDatacenter, now: SystemTime) -> ConsulDatacenterStatus {
+    let namespace = Names::new(datacenter).namespace;
+    let message = format!("the operator ignores this datacenter: add {namespace} to the chart's datacenterNamespaces");
+
+    ignored(datacenter, "NamespaceNotAllowed", &message, now)
+}
+
+/// The status of a datacenter with a field that the operator cannot decode.
+pub(super) fn undecodable(datacenter: &ConsulDatacenter, problem: &str, now: SystemTime) -> ConsulDatacenterStatus {
+    let message = format!("the operator does not reconcile this datacenter until you correct or remove {problem}");
+
+    ignored(datacenter, "Undecodable", &message, now)
+}
+
+fn ignored(
+    datacenter: &ConsulDatacenter,
+    reason: &'static str,
+    message: &str,
+    now: SystemTime,
+) -> ConsulDatacenterStatus {
     let mut status = datacenter.status.clone().unwrap_or_default();
     status.observed_generation = datacenter.metadata.generation;
 
-    let namespace = Names::new(datacenter).namespace;
-    let message = format!("the operator ignores this datacenter: add {namespace} to the chart's datacenterNamespaces");
     for (type_, holds) in [("Ready", false), ("Reconciling", false), ("Stalled", true)] {
-        let condition = Condition::new(type_, holds, "NamespaceNotAllowed", &message);
+        let condition = Condition::new(type_, holds, reason, message);
         set_condition(&mut status, condition.stamped(datacenter, now));
     }
 
@@ -242,7 +261,7 @@ async fn write(
         fields.remove("sync");
     }
 
-    let datacenters = Api::<ConsulDatacenter>::namespaced(context.client.clone(), &Names::new(datacenter).namespace);
+    let datacenters = Api::<Salvaged>::namespaced(context.client.clone(), &Names::new(datacenter).namespace);
     let params = PatchParams::apply(STATUS_MANAGER).force();
     match datacenters.patch_status(&name, &params, &Patch::Apply(&patch)).await {
         Ok(_) => Ok(()),

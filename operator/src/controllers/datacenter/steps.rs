@@ -14,7 +14,7 @@ use crate::controllers::token_review;
 /// | Step | Stops while | The stop skips |
 /// |---|---|---|
 /// | 1. restore | the snapshot of `spec.restoreFrom` is not verified | 2 to 10: nothing is created |
-/// | 2. CA rotation | a new datacenter has no usable CA | 3 to 10: nothing is created |
+/// | 2. CA rotation | there is no usable CA | 3 to 10: nothing is created or changed |
 /// | 3. prepare federation | a new secondary has no credentials | 4 to 10: no server starts |
 /// | 4. apply the objects, expand the volumes | never | |
 /// | 5. ACLs | never | |

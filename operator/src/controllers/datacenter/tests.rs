@@ -195,6 +195,34 @@ async fn only_bound_and_smaller_volumes_expand() {
 }
 
 #[tokio::test]
+async fn smaller_size_is_reported_and_changes_no_volume() {
+    let cluster = TestCluster::ready(json!({})).await;
+
+    cluster.edit(json!({ "servers": { "storage": { "size": "1Gi" } } }));
+    cluster.settle().await;
+
+    assert_eq!(cluster.condition("StorageReady")["reason"], "VolumesLarger");
+    assert_eq!(cluster.api.object(&claim(0)).expect("held")["spec"]["resources"]["requests"]["storage"], "10Gi");
+}
+
+#[tokio::test]
+async fn undecodable_field_is_named_and_nothing_is_applied() {
+    let cluster = TestCluster::ready(json!({})).await;
+    let before = cluster.api.object(STATEFUL_SET);
+
+    cluster.edit(json!({ "servers": { "replicas": 202_701_042_130_u64 } }));
+    cluster.step().await;
+
+    let ready = cluster.condition("Ready");
+    assert_eq!([&ready["status"], &ready["reason"]], ["False", "Undecodable"]);
+    assert!(ready["message"].as_str().expect("a message").contains("spec.servers.replicas"), "{ready}");
+    assert_eq!(
+        cluster.api.object(STATEFUL_SET).map(|mut set| set["spec"].take()),
+        before.map(|mut set| set["spec"].take())
+    );
+}
+
+#[tokio::test]
 async fn keys_follow_deletion_policy() {
     for (policy, owned) in [("Retain", false), ("Delete", true)] {
         let cluster = TestCluster::new(json!({ "deletionPolicy": policy }));

@@ -59,6 +59,15 @@ pub(crate) enum ValidationError {
         /// The command that confirms it.
         command: String,
     },
+    /// The CA of the servers' certificate has expired.
+    #[error(
+        "the server CA expired at {at}, and no client accepts the servers: increase spec.tls.rotation, or renew the CA \
+         that spec.tls names, and then restart the meshed pods"
+    )]
+    CaExpired {
+        /// The time of the expiry.
+        at: String,
+    },
     /// `spec.servers.podTemplate` is invalid.
     #[error("invalid spec.servers.podTemplate: {0}")]
     InvalidPodTemplate(String),
@@ -84,6 +93,7 @@ impl ValidationError {
             Self::SealKeyLost { .. } | Self::KeyLost { .. } => "KeyLost",
             Self::StateLost { .. } => "StateLost",
             Self::StateReplaced { .. } => "StateReplaced",
+            Self::CaExpired { .. } => "CaExpired",
             Self::InvalidPodTemplate(_) => "InvalidPodTemplate",
             Self::InvalidConfig(_) | Self::InvalidSecretConfig(_) => "InvalidConfig",
             Self::InvalidAlias(_) => "InvalidAlias",

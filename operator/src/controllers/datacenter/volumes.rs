@@ -85,18 +85,36 @@ pub(super) fn condition(pass: &Pass<'_>) -> Condition {
     }
     let claims = (0..pass.datacenter.spec.servers.replicas).map(|ordinal| pass.names.claim(ordinal));
     let unbound: Vec<String> = claims.filter(|name| !pass.observed.claim(name).is_some_and(is_bound)).collect();
-    if unbound.is_empty() {
-        return Condition::new("StorageReady", true, "AsAsked", "");
+    if !unbound.is_empty() {
+        return Condition::new("StorageReady", false, "ClaimsPending", format!("not bound: {}", unbound.join(", ")));
     }
-    Condition::new("StorageReady", false, "ClaimsPending", format!("not bound: {}", unbound.join(", ")))
+
+    // A rollback of the chart brings the earlier size back, and must not fail for it.
+    let size = &pass.datacenter.spec.servers.storage.size.0;
+    let is_larger = |claim: &&PersistentVolumeClaim| {
+        requested(claim)
+            .zip(quantity::parse(size))
+            .is_some_and(|(requested, desired)| requested.round() > desired.ceil())
+    };
+    let larger: Vec<_> = pass.observed.claims.iter().filter(is_larger).map(ResourceExt::name_any).collect();
+    if !larger.is_empty() {
+        let message = format!("volumes cannot shrink, so these stay larger than {size}: {}", larger.join(", "));
+        return Condition::new("StorageReady", true, "VolumesLarger", message);
+    }
+
+    Condition::new("StorageReady", true, "AsAsked", "")
 }
 
 pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
 }
 
+/// The bytes that `claim` requests.
+fn requested(claim: &PersistentVolumeClaim) -> Option<f64> {
+    quantity::parse(&claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?.0)
+}
+
 fn is_smaller(claim: &PersistentVolumeClaim, size: &str) -> bool {
-    let requested = || quantity::parse(&claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?.0);
     // The API server rounds a request up to a whole byte.
-    requested().zip(quantity::parse(size)).is_some_and(|(requested, desired)| requested.round() < desired.floor())
+    requested(claim).zip(quantity::parse(size)).is_some_and(|(requested, desired)| requested.round() < desired.floor())
 }

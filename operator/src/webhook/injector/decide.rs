@@ -19,7 +19,9 @@ use super::{network, patch, transparent};
 use crate::controllers::lookup::Observed;
 use crate::k8s::cache::{CachedNamespace, CachedService};
 use crate::k8s::labels::{ACME_SOLVER_LABEL, SIDECAR};
+use crate::k8s::names::Names;
 use crate::k8s::pod_spec::all_containers;
+use crate::k8s::salvage::undecodable;
 
 /// Name of consul-k8s' sidecar, and prefix of its sidecars in a pod with several services.
 const CONSUL_SIDECAR: &str = "consul-dataplane";
@@ -251,6 +253,11 @@ fn decide<'a>(
 
     let requested = annotations.exact(DATACENTER).map(|annotation| annotation.value);
     let datacenter = choose_datacenter(requested, context.namespace, context.datacenters)?;
+    // Only a field of the servers leaves such a datacenter unpaused, and no sidecar depends on one.
+    if let Some(problem) = undecodable(datacenter).filter(|_| datacenter.spec.paused) {
+        let datacenter = Names::new(datacenter).full_name();
+        return Err(AdmissionError::Undecodable { datacenter, problem: problem.to_owned() });
+    }
     annotations.is_strict = datacenter.spec.profile != Profile::Lictor;
 
     let is_transparent = transparent::switch(annotations, context.namespace, "transparent-proxy")

@@ -45,6 +45,10 @@ pub(crate) enum AdmissionError {
     Ambiguous { there: String },
     #[error("ConsulDatacenter {datacenter} is not ready: it has no server CA yet; the pod's controller will retry")]
     NotReady { datacenter: String },
+    #[error(
+        "ConsulDatacenter {datacenter} cannot be decoded, so its sidecar's settings are unknown: correct {problem}"
+    )]
+    Undecodable { datacenter: String, problem: String },
     #[error("ConsulDatacenter {datacenter} hibernates, so no sidecar can start: set its spec.hibernate to false")]
     Hibernated { datacenter: String },
     #[error("namespace {namespace:?} may not join ConsulDatacenter {datacenter}: {fix}")]

@@ -200,6 +200,23 @@ async fn confirmation_is_not_awaited_until_the_ca_expires() {
 }
 
 #[tokio::test]
+async fn expired_ca_stalls_the_datacenter_until_it_is_rotated() {
+    let cluster = TestCluster::ready(json!({})).await;
+
+    cluster.advance(1826 * DAY);
+    cluster.pass().await.expect("a reconcile");
+
+    let ready = cluster.condition("Ready");
+    assert_eq!([&ready["status"], &ready["reason"]], ["False", "CaExpired"]);
+    assert!(ready["message"].as_str().expect("a message").contains("spec.tls.rotation"), "{ready}");
+    assert_eq!(cluster.condition("Stalled")["status"], "True");
+
+    cluster.edit(json!({ "tls": { "rotation": 1 } }));
+    cluster.settle().await;
+    assert_eq!(cluster.condition("TLSReady")["reason"], "Stable");
+}
+
+#[tokio::test]
 async fn ca_that_the_servers_do_not_use_is_refused() {
     for has_a_copy in [true, false] {
         let (cluster, path) = (TestCluster::ready(json!({})).await, format!("{CORE}/secrets/dc1-server-ca"));
