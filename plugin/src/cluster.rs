@@ -11,7 +11,7 @@ use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch,
 use kube::{Api, Client, ResourceExt};
 use lictor_crds::policy::{Kind, VERSION};
 use lictor_crds::v1alpha1::ConsulDatacenter;
-use lictor_operator::shared::{INJECTED_LABEL, with_deadline};
+use lictor_operator::shared::{INJECTED_LABEL, Salvaged, with_deadline};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -22,7 +22,7 @@ use crate::sidecar::Sidecar;
 use crate::{Error, FILE_NAME, Note, Result};
 
 /// Objects per page of a list.
-const PAGE_SIZE: u32 = 250;
+const PAGE_SIZE: u32 = 100;
 
 /// A connection to a cluster, with the user's selection.
 #[derive(Clone)]
@@ -129,11 +129,7 @@ impl Cluster {
 
     /// The datacenters of one namespace or of all, that `--datacenter` allows.
     pub(crate) async fn datacenters_in(&self, namespace: Option<&str>) -> Result<Vec<Datacenter>> {
-        let api: Api<ConsulDatacenter> = match namespace {
-            Some(namespace) => Api::namespaced(self.client.clone(), namespace),
-            None => Api::all(self.client.clone()),
-        };
-        let listed = match list(&api, ListParams::default(), "ConsulDatacenters").await {
+        let listed = match self.datacenter_resources(namespace).await {
             Err(error) if error.is_not_found() => {
                 return Err(Error::new("the cluster has no ConsulDatacenter CRD: install Lictor, or check --context"));
             }
@@ -144,11 +140,22 @@ impl Cluster {
         Ok(listed.into_iter().filter(is_chosen).map(Datacenter::from).collect())
     }
 
+    /// The ConsulDatacenters of one namespace or of all. One that cannot be decoded lacks the field that fails.
+    pub(crate) async fn datacenter_resources(&self, namespace: Option<&str>) -> Result<Vec<ConsulDatacenter>> {
+        let api: Api<Salvaged> = match namespace {
+            Some(namespace) => Api::namespaced(self.client.clone(), namespace),
+            None => Api::all(self.client.clone()),
+        };
+
+        list_with(&api, ListParams::default(), "ConsulDatacenters", |salvaged| Some(salvaged.0)).await
+    }
+
     /// The datacenter of a pod.
     pub(crate) async fn datacenter_of(&self, sidecar: &Sidecar) -> Result<Datacenter> {
         let names = &sidecar.datacenter;
         let operation = format!("read the ConsulDatacenter {}/{} of pod {sidecar}", names.namespace, names.name);
-        Ok(self.datacenter_api(&names.namespace).get(&names.name).await.map_err(Error::during(operation))?.into())
+        let resource = Api::<Salvaged>::namespaced(self.client.clone(), &names.namespace).get(&names.name).await;
+        Ok(resource.map_err(Error::during(operation))?.0.into())
     }
 
     /// The datacenters of a namespace.
@@ -205,16 +212,35 @@ pub(crate) async fn list<K>(api: &Api<K>, params: ListParams, plural: &str) -> R
 where
     K: Clone + DeserializeOwned + Debug,
 {
+    list_with(api, params, plural, Some).await
+}
+
+/// Like [`list`], but retains only what `reduce` returns, so that no more than a page is held in full.
+pub(crate) async fn list_with<K, T>(
+    api: &Api<K>,
+    params: ListParams,
+    plural: &str,
+    reduce: impl Fn(K) -> Option<T>,
+) -> Result<Vec<T>>
+where
+    K: Clone + DeserializeOwned + Debug,
+{
     let mut objects = Vec::new();
     let mut params = ListParams { limit: params.limit.or(Some(PAGE_SIZE)), ..params };
     loop {
         let page = api.list(&params).await.map_err(Error::during(format!("list {plural}")))?;
-        objects.extend(page.items);
+        objects.extend(page.items.into_iter().filter_map(&reduce));
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
             return Ok(objects);
         }
     }
+}
+
+/// For [`list_with`]: drops the record of field managers, which is often the larger part of an object.
+pub(crate) fn without_managers<K: ResourceExt>(mut object: K) -> Option<K> {
+    object.meta_mut().managed_fields = None;
+    Some(object)
 }
 
 /// Reason and message of a policy resource's condition, if that is `False`.

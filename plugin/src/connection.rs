@@ -1,5 +1,6 @@
 //! The Kubernetes client, from kubectl's flags and the kubeconfig.
 
+mod credentials;
 mod kubeconfig;
 mod retry;
 
@@ -132,12 +133,15 @@ fn build(config: Config, proxy: Option<Proxy>) -> Result<Client, kube::Error> {
             None => Box::pin(dial(resolver.clone(), uri, "the API server")),
         }
     });
-    let pool: Pool<_, Body> =
-        Pool::builder(TokioExecutor::new()).build(config.rustls_https_connector_with_connector(dialer)?);
+
+    let authorization = config.auth_layer()?;
+    let connector = credentials::connector(config.clone(), authorization.is_some(), dialer)?;
+    let pool: Pool<_, Body> = Pool::builder(TokioExecutor::new()).build(connector);
+
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .layer(RetryLayer::new(RetryAfter::default()))
-        .option_layer(config.auth_layer()?)
+        .option_layer(authorization)
         .layer(config.extra_headers_layer()?)
         .map_err(BoxError::from)
         .service(pool);
@@ -229,5 +233,36 @@ mod tests {
         let (request, version) = tokio::join!(serving, client.apiserver_version());
         assert_has(&request, "authorization: Bearer new");
         assert_eq!(version.unwrap().minor, "35");
+    }
+
+    #[tokio::test]
+    async fn exec_credential_runs_once() {
+        let runs = tempfile::NamedTempFile::new().unwrap();
+        let script = format!(r#"echo run >> {}; echo '{{"status": {{"token": "a"}}}}'"#, runs.path().display());
+        let mut config = Config::new("http://127.0.0.1:1".parse().unwrap());
+        let exec = json!({"command": "sh", "args": ["-c", script], "interactiveMode": "Never"});
+        config.auth_info = serde_json::from_value(json!({"exec": exec})).unwrap();
+
+        build(config, None).unwrap();
+        assert_eq!(std::fs::read_to_string(runs).unwrap(), "run\n");
+    }
+
+    #[tokio::test]
+    async fn client_certificate_of_version_1_is_accepted() {
+        let directory = tempfile::tempdir().unwrap();
+        // Without extensions, OpenSSL before 3.2 signs a request as version 1, and later ones do with `-x509v1`.
+        let script = "openssl req -new -newkey rsa:2048 -nodes -keyout key -subj /CN=admin -out request && \
+                      { openssl req -x509v1 -in request -key key -out certificate || \
+                        openssl x509 -req -in request -signkey key -out certificate; } && \
+                      openssl x509 -in certificate -text | grep -q 'Version: 1'";
+        let created = std::process::Command::new("sh").args(["-c", script]).current_dir(&directory).output().unwrap();
+        assert!(created.status.success(), "{created:?}");
+
+        let mut config = Config::new("https://127.0.0.1:1".parse().unwrap());
+        config.auth_info.client_certificate = Some(directory.path().join("certificate").display().to_string());
+        config.auth_info.client_key = Some(directory.path().join("key").display().to_string());
+        assert!(config.rustls_client_config().is_err(), "kube loads it now, so `credentials` need not");
+
+        build(config, None).unwrap();
     }
 }

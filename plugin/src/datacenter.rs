@@ -21,14 +21,17 @@ pub(crate) struct Datacenter {
     pub status: ConsulDatacenterStatus,
     /// Whether the status describes the current spec.
     pub is_observed: bool,
+    /// The field that `spec` or `status` lacks because it cannot be decoded, with the cause.
+    pub undecodable: Option<String>,
 }
 
 impl From<ConsulDatacenter> for Datacenter {
     fn from(resource: ConsulDatacenter) -> Self {
         let names = Names::new(&resource);
+        let undecodable = lictor_operator::shared::undecodable(&resource).map(str::to_owned);
         let status = resource.status.unwrap_or_default();
         let is_observed = status.observed_generation >= resource.metadata.generation;
-        Self { names, spec: resource.spec, status, is_observed }
+        Self { names, spec: resource.spec, status, is_observed, undecodable }
     }
 }
 

@@ -4,9 +4,11 @@
 mod adoption;
 mod audit;
 mod auth_methods;
+mod chart;
 mod cilium;
 mod conditions;
 mod cpu;
+mod downgrade;
 mod exposure;
 mod gateways;
 mod installation;
@@ -38,15 +40,21 @@ pub(crate) struct DoctorFlags {
     /// Check a cluster before the install, and print the chart values that it needs.
     #[arg(long)]
     pre: bool,
+    /// Name the features in use that the previous release would ignore. Run it before a rollback.
+    #[arg(long, conflicts_with = "pre")]
+    downgrade: bool,
     #[command(flatten)]
     output: OutputFlags,
 }
 
-pub(crate) async fn run(cluster: &Cluster, DoctorFlags { pre, output }: DoctorFlags) -> Result<Report> {
+pub(crate) async fn run(cluster: &Cluster, DoctorFlags { pre, downgrade, output }: DoctorFlags) -> Result<Report> {
     // Without an API server, every check would fail for the same reason.
     let server = cluster.client.apiserver_version().await.map_err(Error::during("call the API server"))?;
     let checks = if pre {
         preflight::check(cluster, &server).await
+    } else if downgrade {
+        // A feature that could not be read may be in use, so no error counts as skipped.
+        downgrade::check(cluster).await?
     } else if let Some(name) = namespace_of_applications(cluster).await {
         Box::pin(namespace::check(cluster, name)).await
     } else {
@@ -86,16 +94,22 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
         add("backups", backups(cluster, datacenter).await);
         add("dns", dns(cluster, datacenter).await);
         add("adoption", adoption::check(cluster, datacenter).await);
-        add("sidecars", pods::sidecars(cluster, datacenter).await);
-        add("cpu", cpu::check(cluster, datacenter).await);
-        add("settings", settings::check(cluster, datacenter).await);
-        add("catalog", pods::catalog(cluster, datacenter).await);
-        add("exposure", exposure::check(cluster, datacenter).await);
-        add("network", network_policies::check(cluster, datacenter).await);
-        add(members::NAME, members::check(cluster, datacenter, Sidecar::all(cluster, datacenter).await).await);
+        add(chart::NAME, chart::check(cluster, datacenter).await);
+
+        // One list serves all checks, because 5,000 pods are 100 MB to transfer.
+        let listed = Sidecar::all(cluster, datacenter).await;
+        let sidecars = || listed.as_deref().map_err(Error::clone);
+        add("sidecars", async { pods::sidecars(cluster, datacenter, sidecars()?).await }.await);
+        add("cpu", async { Ok(cpu::check(cluster, sidecars()?).await) }.await);
+        add("settings", async { settings::check(cluster, datacenter, sidecars()?).await }.await);
+        add("catalog", async { pods::catalog(cluster, datacenter, sidecars()?).await }.await);
+        add("exposure", async { exposure::check(cluster, datacenter, sidecars()?).await }.await);
+        add("network", async { network_policies::check(cluster, datacenter, sidecars()?).await }.await);
+        add(members::NAME, async { members::check(cluster, datacenter, sidecars()?).await }.await);
+
         add("auth-methods", auth_methods::check(cluster, datacenter).await);
         add("policies", Ok(policies::of_peers(datacenter)));
-        add("cilium", cilium::check(cluster, datacenter).await);
+        add("cilium", cilium::check(cluster, datacenter, sidecars()).await);
     }
     add("datacenter", datacenters.map(|_| Vec::new()));
     add("injection", pods::uninjected(cluster).await);

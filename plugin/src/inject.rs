@@ -149,7 +149,7 @@ impl Input {
     /// Adds what the cluster has and the manifests lack.
     async fn complete_from(&mut self, cluster: &Cluster) -> Result<()> {
         let (client, all) = (&cluster.client, ListParams::default);
-        let datacenters = list(&Api::<ConsulDatacenter>::all(client.clone()), all(), "ConsulDatacenters").await?;
+        let datacenters = cluster.datacenter_resources(None).await?;
         // Without `spec.image`, the servers run the operator's image.
         let mut unpinned = datacenters.iter().filter(|it| it.spec.image.is_none());
         if let Some(datacenter) = unpinned.next() {

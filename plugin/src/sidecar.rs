@@ -1,5 +1,7 @@
 //! What a pod's manifest and status say about its sidecar.
 
+mod trim;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
@@ -12,7 +14,7 @@ use lictor_pod::PodConfig;
 use lictor_pod::gateway::OWNER_LABEL;
 use lictor_redirect::RedirectConfig;
 
-use crate::cluster::{Cluster, list};
+use crate::cluster::{Cluster, list, list_with};
 use crate::datacenter::Datacenter;
 use crate::servers::Servers;
 use crate::tunnel::{Pods, Remote};
@@ -20,6 +22,9 @@ use crate::{Error, Result};
 
 /// Field selector of the pods that have not terminated.
 pub(crate) const UNFINISHED: &str = "status.phase!=Succeeded,status.phase!=Failed";
+
+/// The sidecar's variable with the server CAs that it trusts.
+const CA_VARIABLE: &str = "LICTOR_CA_PEM";
 
 /// An injected pod, or the pod of a gateway. Displays as `namespace/name`.
 #[derive(Clone, Debug)]
@@ -47,11 +52,21 @@ impl Sidecar {
         Some(Self { pod, datacenter: Names { namespace, name }, container })
     }
 
-    /// The datacenter's unfinished pods in all namespaces.
+    /// The datacenter's unfinished pods in all namespaces, [trimmed](Self::trimmed).
     pub(crate) async fn all(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Self>> {
+        Self::all_with(cluster, datacenter, Self::trimmed).await
+    }
+
+    /// What `reduce` returns for each of those pods.
+    pub(crate) async fn all_with<T>(
+        cluster: &Cluster,
+        datacenter: &Datacenter,
+        reduce: fn(Self) -> T,
+    ) -> Result<Vec<T>> {
         let params = ListParams::default().labels(&format!("{INJECTED_LABEL}=true")).fields(UNFINISHED);
-        let pods = list(&Api::<Pod>::all(cluster.client.clone()), params, "the injected pods").await?;
-        Ok(pods.into_iter().filter_map(Self::of).filter(|it| it.datacenter == datacenter.names).collect())
+        let own = |pod| Self::of(pod).filter(|sidecar| sidecar.datacenter == datacenter.names).map(reduce);
+
+        list_with(&Api::<Pod>::all(cluster.client.clone()), params, "the injected pods", own).await
     }
 
     /// A started sidecar of the namespace, preferably one that is ready and stays.
@@ -143,7 +158,7 @@ impl Sidecar {
 
     /// Whether the sidecar has every certificate of this PEM bundle.
     pub(crate) fn trusts(&self, bundle: &str) -> bool {
-        let own = self.variable("LICTOR_CA_PEM").unwrap_or_default();
+        let own = self.variable(CA_VARIABLE).unwrap_or_default();
         bundle.split_inclusive("-----END CERTIFICATE-----").all(|certificate| own.contains(certificate.trim()))
     }
 

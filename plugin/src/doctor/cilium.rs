@@ -16,10 +16,13 @@ const NAME: &str = "cilium";
 const CONFIG_MAP: &str = "cilium-config";
 
 /// Reports nothing without Cilium, or without transparent mode.
-pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
+pub(super) async fn check(
+    cluster: &Cluster,
+    datacenter: &Datacenter,
+    sidecars: Result<&[Sidecar]>,
+) -> Result<Vec<Check>> {
     let Some(config) = &read(cluster).await? else { return Ok(Vec::new()) };
-    let is_transparent = datacenter.spec.transparent()
-        || Sidecar::all(cluster, datacenter).await?.iter().any(|it| it.redirect().is_some());
+    let is_transparent = datacenter.spec.transparent() || sidecars?.iter().any(|sidecar| sidecar.redirect().is_some());
     Ok(if is_transparent { evaluate(config, datacenter.spec.inject.redirect == Redirect::Cni) } else { Vec::new() })
 }
 

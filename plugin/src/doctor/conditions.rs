@@ -18,6 +18,13 @@ pub(super) fn check(datacenter: &Datacenter) -> Vec<Check> {
 fn summary(datacenter: &Datacenter) -> Check {
     const NAME: &str = "datacenter";
     let message = format!("{datacenter}: {}", datacenter.message("Ready"));
+    if let Some(problem) = &datacenter.undecodable {
+        return Check::failed(
+            NAME,
+            format!("{datacenter} cannot be decoded: {problem}"),
+            "correct or remove that field",
+        );
+    }
     if !datacenter.is_observed {
         let message = format!("{datacenter}: the operator has not seen the current spec");
         return Check::warning(NAME, message, "if this lasts, read the operator's log");

@@ -5,10 +5,8 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::Result;
 use crate::checks::{Check, Outcome};
 use crate::cluster::Cluster;
-use crate::datacenter::Datacenter;
 use crate::output::{counted, some_of};
 use crate::sidecar::Sidecar;
 
@@ -22,15 +20,15 @@ const POD_LIMIT: Duration = Duration::from_secs(10);
 /// A sidecar that waits for a larger share of the time delays its calls.
 const STARVED_SHARE: f64 = 0.5;
 
-pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
-    let mut pods = Sidecar::all(cluster, datacenter).await?;
-    pods.retain(|pod| pod.has_started() && !pod.is_terminating());
+pub(super) async fn check(cluster: &Cluster, sidecars: &[Sidecar]) -> Vec<Check> {
+    let pods: Vec<_> = sidecars.iter().filter(|pod| pod.has_started() && !pod.is_terminating()).collect();
 
     let measure = async |pod: &Sidecar| timeout(POD_LIMIT, waiting_share(cluster, pod)).await.ok().flatten();
-    let shares: Vec<_> = stream::iter(pods.iter().take(PODS_MAX)).map(measure).buffered(PODS_AT_ONCE).collect().await;
+    let shares: Vec<_> =
+        stream::iter(pods.iter().copied().take(PODS_MAX)).map(measure).buffered(PODS_AT_ONCE).collect().await;
 
     let measured = pods.iter().zip(shares).filter_map(|(pod, share)| Some((pod.to_string(), share?)));
-    Ok(Vec::from_iter(evaluate(&Vec::from_iter(measured), pods.len())))
+    Vec::from_iter(evaluate(&Vec::from_iter(measured), pods.len()))
 }
 
 /// `None` if there is no pod.

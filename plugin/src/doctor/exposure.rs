@@ -14,7 +14,7 @@ use lictor_operator::shared::{ApiTarget, INJECTED_LABEL, IngressTarget, is_metri
 
 use crate::Result;
 use crate::checks::{Check, Outcome};
-use crate::cluster::{Cluster, list};
+use crate::cluster::{Cluster, list, list_with, without_managers};
 use crate::datacenter::Datacenter;
 use crate::mtls::{ADMIT_PLAIN_TEXT, MtlsModes};
 use crate::output::some_of;
@@ -36,17 +36,18 @@ struct Entry<'a> {
     port: u16,
 }
 
-pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
-    let mut sidecars = Sidecar::all(cluster, datacenter).await?;
-    sidecars.retain(|it| !it.is_terminating());
-    let services = list(&Api::<Service>::all(cluster.client.clone()), ListParams::default(), "Services").await?;
-    let params = ListParams::default().fields(UNFINISHED);
-    let all = list(&Api::<PartialObjectMeta<Pod>>::all(cluster.client.clone()), params, "pods").await?;
+pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter, sidecars: &[Sidecar]) -> Result<Vec<Check>> {
+    let client = &cluster.client;
+    let sidecars: Vec<_> = sidecars.iter().filter(|sidecar| !sidecar.is_terminating()).collect();
+    let services =
+        list_with(&Api::<Service>::all(client.clone()), ListParams::default(), "Services", without_managers).await?;
+    let plain = ListParams::default().labels(&format!("{INJECTED_LABEL}!=true")).fields(UNFINISHED);
+    let plain = list_with(&Api::<PartialObjectMeta<Pod>>::all(client.clone()), plain, "pods", without_managers).await?;
     let services = mesh_services(&services, &sidecars);
 
     let mut checks = Vec::from_iter(without_profile(datacenter));
     checks.extend(unredirected(&services, &sidecars));
-    checks.extend(without_sidecar(&services, &all));
+    checks.extend(without_sidecar(&services, &plain));
     checks.extend(loopback_callers(&sidecars));
     checks.extend(other_protocols(&services, &sidecars));
 
@@ -89,9 +90,9 @@ async fn api_targets(cluster: &Cluster) -> Result<Vec<ApiTarget>> {
     Ok(targets)
 }
 
-fn mesh_services<'a>(services: &'a [Service], sidecars: &'a [Sidecar]) -> Vec<MeshService<'a>> {
+fn mesh_services<'a>(services: &'a [Service], sidecars: &[&'a Sidecar]) -> Vec<MeshService<'a>> {
     let mut by_namespace = BTreeMap::<&str, Vec<&Sidecar>>::new();
-    for sidecar in sidecars {
+    for &sidecar in sidecars {
         by_namespace.entry(sidecar.namespace()).or_default().push(sidecar);
     }
     let of = |object: &'a Service| {
@@ -110,9 +111,9 @@ fn without_profile(datacenter: &Datacenter) -> Option<Check> {
         .then(|| Check::warning("bypass", message, fix))
 }
 
-fn unredirected(services: &[MeshService<'_>], sidecars: &[Sidecar]) -> Option<Check> {
+fn unredirected(services: &[MeshService<'_>], sidecars: &[&Sidecar]) -> Option<Check> {
     let is_open = |it: &&Sidecar| it.redirect().is_none() && !it.config().is_client_only;
-    let open = listed(sidecars.iter().filter(is_open))?;
+    let open = listed(sidecars.iter().copied().filter(is_open))?;
     let selecting = services.iter().filter(|it| it.sidecars.iter().any(is_open)).map(|it| qualified(it.object));
     let through = listed(selecting).map(|names| format!(", also through the Service {names}")).unwrap_or_default();
     let message = format!("plain calls bypass the intentions of pods that are not transparent: {open}{through}");
@@ -136,7 +137,7 @@ fn without_sidecar(services: &[MeshService<'_>], pods: &[PartialObjectMeta<Pod>]
 }
 
 /// The declared UDP and SCTP ports, which pass the sidecar.
-fn other_protocols(services: &[MeshService<'_>], sidecars: &[Sidecar]) -> Option<Check> {
+fn other_protocols(services: &[MeshService<'_>], sidecars: &[&Sidecar]) -> Option<Check> {
     let mut ports = BTreeSet::from_iter(services.iter().flat_map(|service| ports_without_tcp(service.object)));
 
     // A Service's ports mostly repeat those of its pods.
@@ -177,7 +178,7 @@ pub(super) fn ports_without_tcp(service: &Service) -> Vec<String> {
     others.map(|(protocol, port)| format!("{protocol} port {port} of Service {}", qualified(service))).collect()
 }
 
-fn loopback_callers(sidecars: &[Sidecar]) -> Option<Check> {
+fn loopback_callers(sidecars: &[&Sidecar]) -> Option<Check> {
     let sees_localhost = |sidecar: &&Sidecar| {
         let config = sidecar.config();
         match config.source_address {
@@ -187,13 +188,13 @@ fn loopback_callers(sidecars: &[Sidecar]) -> Option<Check> {
     };
     let message = format!(
         "the application sees every mesh caller as 127.0.0.1, which databases and admin pages may trust, in {}",
-        listed(sidecars.iter().filter(sees_localhost))?
+        listed(sidecars.iter().copied().filter(sees_localhost))?
     );
     Some(Check::warning("source", message, "set their annotation lictor.dev/source-address to pod"))
 }
 
 /// The ports behind node ports, load balancers, external IPs, host ports, scrapes and webhooks.
-fn entries<'a>(services: &[MeshService<'a>], sidecars: &'a [Sidecar], api_targets: &[ApiTarget]) -> Vec<Entry<'a>> {
+fn entries<'a>(services: &[MeshService<'a>], sidecars: &[&'a Sidecar], api_targets: &[ApiTarget]) -> Vec<Entry<'a>> {
     let mut entries = Vec::new();
     for MeshService { object, fields, sidecars } in services {
         let has_external_ips = object.spec.iter().any(|spec| spec.external_ips.iter().flatten().next().is_some());
@@ -221,7 +222,7 @@ fn entries<'a>(services: &[MeshService<'a>], sidecars: &'a [Sidecar], api_target
             }));
         }
     }
-    for sidecar in sidecars {
+    for &sidecar in sidecars {
         let declared = |needs_host_port: bool| {
             let ports = pods::ports(&sidecar.pod).filter(move |it| !needs_host_port || it.host_port.is_some());
             ports.filter_map(|it| u16::try_from(it.container_port).ok())
@@ -320,7 +321,8 @@ mod tests {
         let defaults = json!([{"Name": "open", "MutualTLSMode": "permissive"}]).to_string().into_bytes();
         let mut cluster = testing::cluster(&api);
         cluster.fakes.insert(String::new(), Responses::from([("/v1/config/service-defaults".to_owned(), defaults)]));
-        let checks = check(&cluster, &cluster.datacenter().await.unwrap()).await.unwrap();
+        let datacenter = cluster.datacenter().await.unwrap();
+        let checks = check(&cluster, &datacenter, &Sidecar::all(&cluster, &datacenter).await.unwrap()).await.unwrap();
         checks.iter().map(Check::text).collect::<Vec<_>>().join("\n")
     }
 

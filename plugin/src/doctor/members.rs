@@ -20,12 +20,7 @@ pub(super) const NAME: &str = "members";
 const WINDOW: &str = "1m";
 
 /// Examines `sidecars`, which are of `datacenter`.
-pub(super) async fn check(
-    cluster: &Cluster,
-    datacenter: &Datacenter,
-    sidecars: Result<Vec<Sidecar>>,
-) -> Result<Vec<Check>> {
-    let sidecars = &sidecars?;
+pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter, sidecars: &[Sidecar]) -> Result<Vec<Check>> {
     let shared = shared_identities(sidecars.iter().map(|sidecar| &sidecar.pod));
     let mut checks = Vec::from_iter(shared.iter().map(|(namespace, note)| finding(namespace, note, "; ")));
     if sidecars.len() < 2 || datacenter.status.leader.is_none() {

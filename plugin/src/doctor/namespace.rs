@@ -53,7 +53,11 @@ pub(super) async fn check(cluster: &Cluster, name: &str) -> Vec<Check> {
     add("webhook", webhook(cluster, &subject).await);
     add("workloads", workloads::check(cluster, &subject).await);
     add("network", network::check(cluster, &subject).await);
-    add(members::NAME, members::check(cluster, &subject.datacenter, progress::injected(cluster, &subject).await).await);
+    add(
+        members::NAME,
+        async { members::check(cluster, &subject.datacenter, &progress::injected(cluster, &subject).await?).await }
+            .await,
+    );
     add("sidecars", progress::sidecars(cluster, &subject).await);
     add("permissive", progress::permissive_services(cluster, &subject).await);
     add("callers", progress::plain_callers(cluster, &subject).await);
@@ -80,8 +84,7 @@ impl Subject {
         let mut labelled = CachedNamespace::from(&object);
         let has_label = labelled.labels.insert(key.to_owned(), value.to_owned()).is_some_and(|old| old == value);
 
-        let api = Api::<ConsulDatacenter>::all(cluster.client.clone());
-        let datacenters = list(&api, ListParams::default(), "ConsulDatacenters").await?;
+        let datacenters = cluster.datacenter_resources(None).await?;
         let datacenters: Vec<_> = datacenters.into_iter().map(Arc::new).collect();
 
         let is_member = holder_of(&CachedNamespace::from(&object), &datacenters).is_some();

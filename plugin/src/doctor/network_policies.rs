@@ -20,11 +20,10 @@ const NAME: &str = "network";
 /// Maximum findings, each of which prints a rule.
 const FINDINGS_MAX: usize = 20;
 
-pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
+pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter, sidecars: &[Sidecar]) -> Result<Vec<Check>> {
     let client = &cluster.client;
     let policies = list(&Api::<NetworkPolicy>::all(client.clone()), ListParams::default(), "NetworkPolicies").await?;
     let namespaces = list(&Api::<Namespace>::all(client.clone()), ListParams::default(), "namespaces").await?;
-    let sidecars = Sidecar::all(cluster, datacenter).await?;
     let servers = servers(cluster, datacenter).await?;
 
     let mut checks = Vec::new();

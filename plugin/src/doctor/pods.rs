@@ -15,7 +15,7 @@ use lictor_types::check::SERF_HEALTH;
 use serde::Deserialize;
 
 use crate::checks::{Check, Outcome};
-use crate::cluster::{Cluster, list};
+use crate::cluster::{Cluster, list, list_with, without_managers};
 use crate::datacenter::Datacenter;
 use crate::output::{counted, some_of};
 use crate::servers::Servers;
@@ -43,9 +43,9 @@ struct CriticalCheck {
     id: String,
 }
 
-pub(super) async fn sidecars(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
-    let (pods, image) = (Sidecar::all(cluster, datacenter).await?, datacenter.image(cluster).await?);
-    Ok(evaluate_sidecars(datacenter, &pods, image.as_deref(), SystemClock.now()))
+pub(super) async fn sidecars(cluster: &Cluster, datacenter: &Datacenter, pods: &[Sidecar]) -> Result<Vec<Check>> {
+    let image = datacenter.image(cluster).await?;
+    Ok(evaluate_sidecars(datacenter, pods, image.as_deref(), SystemClock.now()))
 }
 
 fn evaluate_sidecars(datacenter: &Datacenter, pods: &[Sidecar], image: Option<&str>, now: SystemTime) -> Vec<Check> {
@@ -100,34 +100,45 @@ fn evaluate_sidecars(datacenter: &Datacenter, pods: &[Sidecar], image: Option<&s
     checks
 }
 
-pub(super) async fn catalog(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
+pub(super) async fn catalog(cluster: &Cluster, datacenter: &Datacenter, before: &[Sidecar]) -> Result<Vec<Check>> {
     if datacenter.status.leader.is_none() {
         return Ok(vec![Check::new("catalog", Outcome::Skipped, format!("{datacenter} has no leader"))]);
     }
     let servers = Servers::connect(cluster, datacenter).await?;
-    let before = Sidecar::all(cluster, datacenter).await?;
     let mut nodes: Vec<Node> = servers.get("/v1/catalog/nodes", &[]).await?;
     nodes.retain(|node| node.meta.as_ref().is_none_or(|meta| !meta.contains_key(GATEWAY_META)));
     let critical: Vec<CriticalCheck> = servers.get("/v1/health/state/critical", &[]).await?;
-    Ok(evaluate_catalog(&before, &nodes, &critical, &Sidecar::all(cluster, datacenter).await?))
+
+    let after = Sidecar::all_with(cluster, datacenter, |sidecar| serving_state(&sidecar)).await?;
+    Ok(evaluate_catalog(before, &nodes, &critical, &BTreeMap::from_iter(after)))
+}
+
+/// A pod's UID, and whether the catalog should have the pod.
+fn serving_state(sidecar: &Sidecar) -> (String, bool) {
+    (sidecar.pod.uid().unwrap_or_default(), sidecar.has_started() && !sidecar.is_terminating())
 }
 
 /// The pods are listed before and after the catalog, so that one that starts or stops meanwhile is no finding.
-fn evaluate_catalog(before: &[Sidecar], nodes: &[Node], critical: &[CriticalCheck], after: &[Sidecar]) -> Vec<Check> {
+fn evaluate_catalog(
+    before: &[Sidecar],
+    nodes: &[Node],
+    critical: &[CriticalCheck],
+    after: &BTreeMap<String, bool>,
+) -> Vec<Check> {
     let registered: BTreeMap<&str, &str> =
         nodes.iter().filter_map(|it| Some((it.meta.as_ref()?.get(POD_UID_META)?.as_str(), it.node.as_str()))).collect();
     fn uid(sidecar: &Sidecar) -> &str {
         sidecar.pod.metadata.uid.as_deref().unwrap_or_default()
     }
-    let is_serving = |it: &&Sidecar| it.has_started() && !it.is_terminating();
-    let served: BTreeSet<&str> = before.iter().filter(is_serving).map(uid).collect();
-    let is_missing = |it: &&Sidecar| served.contains(uid(it)) && !registered.contains_key(uid(it));
-    let missing: Vec<&Sidecar> = after.iter().filter(is_serving).filter(is_missing).collect();
+    let has_served = |sidecar: &&Sidecar| serving_state(sidecar).1 && after.get(uid(sidecar)) == Some(&true);
+    let served = || before.iter().filter(has_served);
+    let missing: Vec<&Sidecar> = served().filter(|sidecar| !registered.contains_key(uid(sidecar))).collect();
+
     let silent: BTreeSet<&str> = critical.iter().filter(|it| it.id == SERF_HEALTH).map(|it| it.node.as_str()).collect();
-    let is_silent =
-        |it: &&Sidecar| served.contains(uid(it)) && registered.get(uid(it)).is_some_and(|node| silent.contains(node));
-    let cut_off: Vec<&Sidecar> = after.iter().filter(is_serving).filter(is_silent).collect();
-    let existing: BTreeSet<&str> = before.iter().chain(after).map(uid).collect();
+    let is_silent = |sidecar: &&Sidecar| registered.get(uid(sidecar)).is_some_and(|node| silent.contains(node));
+    let cut_off: Vec<&Sidecar> = served().filter(is_silent).collect();
+
+    let existing: BTreeSet<&str> = before.iter().map(uid).chain(after.keys().map(String::as_str)).collect();
     let ghosts: Vec<&str> =
         registered.iter().filter(|(uid, _)| !existing.contains(*uid)).map(|(_, node)| *node).collect();
 
@@ -161,8 +172,10 @@ pub(super) async fn uninjected(cluster: &Cluster) -> Result<Vec<Check>> {
     let plain = format!("!{INJECTED_LABEL},!consul.hashicorp.com/connect-inject-status,!{ACME_SOLVER_LABEL}");
     let params = ListParams::default().labels(&plain).fields(UNFINISHED);
     let api = Api::<PartialObjectMeta<Pod>>::all(cluster.client.clone());
-    let mut pods = list(&api, params, "pods").await?;
-    pods.retain(|pod| requests_sidecar(pod.annotations(), namespaces.contains(&pod.namespace().unwrap_or_default())));
+    let is_requested = |pod: &PartialObjectMeta<Pod>| {
+        requests_sidecar(pod.annotations(), namespaces.contains(&pod.namespace().unwrap_or_default()))
+    };
+    let pods = list_with(&api, params, "pods", |pod| without_managers(pod).filter(is_requested)).await?;
     if pods.is_empty() {
         return Ok(vec![Check::ok("injection", "every pod that requests a sidecar has one")]);
     }
@@ -244,7 +257,12 @@ mod tests {
         let node =
             |uid: &str| Node { node: format!("{uid}.demo"), meta: Some([(POD_UID_META.into(), uid.into())].into()) };
         let (before, after) = (["steady", "lost", "left"].map(sidecar), ["steady", "lost", "new"].map(sidecar));
-        let checks = evaluate_catalog(&before, &[node("steady"), node("left"), node("ghost")], &[], &after);
+        let checks = evaluate_catalog(
+            &before,
+            &[node("steady"), node("left"), node("ghost")],
+            &[],
+            &after.iter().map(serving_state).collect(),
+        );
         let [lost, ghost] = &checks[..] else { panic!("{}", text(&checks)) };
         assert_has(&lost.message, "the catalog lacks demo/lost-5d-x:");
         assert_eq!(ghost.message, "the catalog has nodes whose pod is gone: ghost.demo");
@@ -256,7 +274,8 @@ mod tests {
         let critical = [("api", SERF_HEALTH), ("web", "ready")]
             .map(|(node, id)| CriticalCheck { node: node.into(), id: id.into() });
         let pods = ["api", "web"].map(sidecar);
-        let checks = evaluate_catalog(&pods, &["api", "web"].map(node), &critical, &pods);
+        let checks =
+            evaluate_catalog(&pods, &["api", "web"].map(node), &critical, &pods.iter().map(serving_state).collect());
         assert_eq!(checks.iter().map(|it| it.result).collect::<Vec<_>>(), [Outcome::Failed]);
         assert_has(&checks[0].message, "no keepalive reaches the servers from demo/api-5d-x:");
     }

@@ -16,8 +16,7 @@ use crate::sidecar::{Sidecar, restart_commands};
 
 const NAME: &str = "settings";
 
-pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
-    let pods = Sidecar::all(cluster, datacenter).await?;
+pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter, pods: &[Sidecar]) -> Result<Vec<Check>> {
     let namespaces = list(&Api::<Namespace>::all(cluster.client.clone()), ListParams::default(), "namespaces").await?;
     let mut by_setting = BTreeMap::<&str, Vec<&Sidecar>>::new();
     for pod in pods.iter().filter(|it| !it.is_terminating()) {

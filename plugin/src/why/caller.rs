@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::ListParams;
 use kube::core::Selector;
 use kube::{Api, ResourceExt};
-use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_operator::admission::CachedNamespace;
 use lictor_operator::shared::holder_of;
 use serde_json::json;
@@ -74,8 +73,7 @@ pub(super) async fn without_sidecar(cluster: &Cluster, pod: &Pod) -> Check {
 async fn is_member(cluster: &Cluster, namespace: &str) -> Option<bool> {
     let namespace = Api::<Namespace>::all(cluster.client.clone()).get(namespace).await.ok()?;
 
-    let api = Api::<ConsulDatacenter>::all(cluster.client.clone());
-    let datacenters = list(&api, ListParams::default(), "ConsulDatacenters").await.ok()?;
+    let datacenters = cluster.datacenter_resources(None).await.ok()?;
     let datacenters: Vec<_> = datacenters.into_iter().map(Arc::new).collect();
 
     Some(holder_of(&CachedNamespace::from(&namespace), &datacenters).is_some())

@@ -1,0 +1,194 @@
+//! `doctor --downgrade`: names each feature in use that the previous release would ignore.
+
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use lictor_crds::policy::{Kind, MTLS_MODE, PERMISSIVE};
+use lictor_crds::v1alpha1::{INJECT_LABEL, Membership, Naming, SourceAddress};
+use serde_json::{Value, json};
+
+use crate::Result;
+use crate::checks::Check;
+use crate::cluster::{Cluster, list};
+use crate::datacenter::Datacenter;
+use crate::output::some_of;
+use crate::pods::qualified;
+use crate::sidecar::Sidecar;
+
+pub(super) const NAME: &str = "downgrade";
+/// The release that the findings are about.
+const PREVIOUS: &str = "0.6.0";
+const SOURCE_ANNOTATION: &str = "lictor.dev/source-address";
+
+pub(super) async fn check(cluster: &Cluster) -> Result<Vec<Check>> {
+    let client = &cluster.client;
+    let datacenters = cluster.datacenters().await?;
+    let namespaces = list(&Api::<Namespace>::all(client.clone()), ListParams::default(), "namespaces").await?;
+    let policies = list(&Api::<NetworkPolicy>::all(client.clone()), ListParams::default(), "NetworkPolicies").await?;
+
+    let mut checks = Vec::from_iter(permissive(&namespaces));
+    for datacenter in &datacenters {
+        let sidecars = Sidecar::all(cluster, datacenter).await?;
+
+        checks.extend(membership(datacenter));
+        checks.extend(source_address(datacenter, &sidecars));
+        checks.extend(network_policies(&policies, &sidecars));
+    }
+    if datacenters.iter().any(|datacenter| datacenter.spec.naming() == Naming::Namespaced) {
+        checks.extend(dotted_names(cluster).await?);
+    }
+
+    if checks.is_empty() {
+        checks.push(Check::ok(NAME, format!("nothing is in use that release {PREVIOUS} would ignore")));
+    }
+    Ok(checks)
+}
+
+fn permissive(namespaces: &[Namespace]) -> Option<Check> {
+    let is_permissive =
+        |namespace: &&Namespace| namespace.annotations().get(MTLS_MODE).is_some_and(|mode| mode == PERMISSIVE);
+    let names: Vec<_> = namespaces.iter().filter(is_permissive).map(ResourceExt::name_any).collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "{PREVIOUS} ignores the annotation {MTLS_MODE}, and would reset the callers without a sidecar in {}",
+        some_of(&names)
+    );
+    let command = format!("kubectl annotate namespace {} {MTLS_MODE}-", names.join(" "));
+    Some(Check::failed(NAME, message, "give those callers a sidecar, and remove the annotation").with_command(command))
+}
+
+fn membership(datacenter: &Datacenter) -> Option<Check> {
+    if datacenter.spec.membership == Membership::Listed || datacenter.spec.inject.namespace_selector.is_some() {
+        return None;
+    }
+
+    let message = format!(
+        "{PREVIOUS} ignores spec.membership of {datacenter}: it would reject the pods of the labelled namespaces, and \
+         apply none of their intentions, also those that deny"
+    );
+    let (key, value) = INJECT_LABEL;
+    let patch = json!({ "spec": { "inject": { "namespaceSelector": { "matchLabels": { key: value } } } } });
+    let names = &datacenter.names;
+    let command =
+        format!("kubectl -n {} patch consuldatacenter {} --type merge -p '{patch}'", names.namespace, names.name);
+    Some(
+        Check::failed(NAME, message, "select the same namespaces with spec.inject.namespaceSelector")
+            .with_command(command),
+    )
+}
+
+fn source_address(datacenter: &Datacenter, sidecars: &[Sidecar]) -> Vec<Check> {
+    let mut checks = Vec::new();
+
+    let is_annotated =
+        |sidecar: &&Sidecar| sidecar.pod.annotations().get(SOURCE_ANNOTATION).is_some_and(|value| value == "caller");
+    let annotated: Vec<_> = sidecars.iter().filter(is_annotated).collect();
+    if !annotated.is_empty() {
+        let message =
+            format!("{PREVIOUS} rejects a pod with {SOURCE_ANNOTATION}: caller, such as {}", some_of(annotated));
+        checks.push(Check::failed(NAME, message, "remove the annotation from their templates"));
+    }
+
+    if datacenter.spec.source_address == SourceAddress::Caller {
+        let message = format!(
+            "{PREVIOUS} ignores spec.sourceAddress of {datacenter}, so an application would see its own pod's address \
+             as every caller's"
+        );
+        checks.push(Check::warning(NAME, message, "check the applications that allow or deny callers by address"));
+    }
+    checks
+}
+
+fn network_policies(policies: &[NetworkPolicy], sidecars: &[Sidecar]) -> Option<Check> {
+    let names_ports = |policy: &&NetworkPolicy| {
+        let spec = json!(policy.spec);
+        let rules = ["ingress", "egress"].into_iter().flat_map(|direction| spec[direction].as_array()).flatten();
+        let ports: Vec<_> = rules.flat_map(|rule| rule["ports"].as_array()).flatten().collect();
+
+        !ports.is_empty() && !ports.iter().any(|port| port["port"] == 20000)
+    };
+    let is_meshed = |policy: &&NetworkPolicy| {
+        sidecars.iter().any(|sidecar| policy.metadata.namespace.as_deref() == Some(sidecar.namespace()))
+    };
+    let names: Vec<_> = policies.iter().filter(names_ports).filter(is_meshed).map(qualified).collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    let message =
+        format!("a sidecar of {PREVIOUS} sends all mTLS to port 20000, which is not named by {}", some_of(names));
+    Some(Check::warning(
+        NAME,
+        message,
+        "admit that port wherever such a NetworkPolicy admits calls between meshed pods",
+    ))
+}
+
+async fn dotted_names(cluster: &Cluster) -> Result<Option<Check>> {
+    let mut resources = Vec::new();
+    for kind in Kind::ALL.iter().filter(|kind| kind.group() == "consul.hashicorp.com" && **kind != Kind::Registration) {
+        let listed = cluster.policies(*kind, None).await?;
+        let dotted = listed.iter().filter(|resource| has_dotted_name(&resource.data["spec"], ""));
+        resources.extend(dotted.map(|resource| format!("{} {}", kind.name(), qualified(resource))));
+    }
+    if resources.is_empty() {
+        return Ok(None);
+    }
+
+    let message = format!(
+        "{PREVIOUS} cannot read a service as NAME.NAMESPACE, and would stop applying {}, with any denial in them",
+        some_of(resources)
+    );
+    Ok(Some(Check::failed(NAME, message, "write the namespace in the field namespace")))
+}
+
+/// Whether `value`, which is in the field `parent`, names a service with a dot that separates its namespace.
+fn has_dotted_name(value: &Value, parent: &str) -> bool {
+    // Elsewhere, `name` is that of a header, a cookie or a JWT provider.
+    const OF_SERVICES: [&str; 4] = ["sources", "destination", "overrides", "services"];
+
+    match value {
+        Value::Array(items) => items.iter().any(|item| has_dotted_name(item, parent)),
+        Value::Object(fields) => {
+            let name = fields.get("service").or(fields.get("name").filter(|_| OF_SERVICES.contains(&parent)));
+            let is_literal = fields.contains_key("peer") || value["namespace"] == "service.consul";
+            let is_dotted = !is_literal && name.and_then(Value::as_str).is_some_and(|name| name.contains('.'));
+
+            is_dotted || fields.iter().any(|(field, value)| has_dotted_name(value, field))
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::datacenter;
+
+    #[test]
+    fn only_a_dot_before_a_namespace_counts() {
+        for (spec, is_dotted) in [
+            (json!({ "sources": [{ "name": "api.blog", "action": "deny" }] }), true),
+            (json!({ "routes": [{ "destination": { "service": "api.blog" } }] }), true),
+            (json!({ "sources": [{ "name": "api", "namespace": "blog" }] }), false),
+            (json!({ "sources": [{ "name": "a.b", "peer": "east" }] }), false),
+            (json!({ "sources": [{ "name": "a.b", "namespace": "service.consul" }] }), false),
+            (json!({ "routes": [{ "match": { "http": { "header": [{ "name": "x.y" }] } } }] }), false),
+        ] {
+            assert_eq!(has_dotted_name(&spec, ""), is_dotted, "{spec}");
+        }
+    }
+
+    #[test]
+    fn membership_counts_unless_a_selector_replaces_it() {
+        let finding = |spec| membership(&datacenter(spec, json!({})));
+
+        assert!(finding(json!({ "membership": "Label" })).is_some());
+        assert!(finding(json!({ "membership": "Label", "inject": { "namespaceSelector": {} } })).is_none());
+        assert!(finding(json!({})).is_none());
+    }
+}
