@@ -2,6 +2,7 @@
 //! change.
 
 mod address_change;
+mod age;
 mod audit;
 mod blocking;
 mod ca_configuration;

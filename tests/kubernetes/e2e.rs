@@ -10,6 +10,7 @@
 //! and keep the cluster. `xtask/src/kubernetes.rs` says which suites the default run includes.
 
 mod adopt;
+mod api_server;
 mod applications;
 mod calls;
 mod capture;
@@ -26,6 +27,7 @@ mod gitops;
 mod go_program;
 mod guide;
 mod harness;
+mod helm;
 mod host_gateway;
 mod images;
 mod install;
@@ -48,6 +50,7 @@ mod reports;
 mod routing;
 mod shop;
 mod sidecars;
+mod soak;
 mod sockets;
 mod suite;
 mod teams;
@@ -272,31 +275,7 @@ fn applications() {
 #[test]
 #[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
 fn operations() {
-    let phases = [
-        IMAGES,
-        NODE,
-        CRDS,
-        CHART,
-        OPS_START,
-        phase("ops-scale", 400, operations::scale),
-        phase("ops-image", 400, operations::new_image),
-        phase("ops-update", 400, operations::update),
-        phase("ops-rotate", 500, operations::rotate),
-        phase("ops-drain", 400, operations::drain).needs_three_nodes(),
-        phase("ops-partition", 400, operations::partition).needs_three_nodes(),
-        phase("ops-power-cut", 400, operations::power_cut).needs_three_nodes(),
-        phase("ops-hibernate", 200, operations::hibernate),
-        phase("ops-heal", 500, operations::heal),
-        phase("ops-recover", 500, operations::recover),
-        phase("ops-idle", 200, operations::writes_nothing_and_stays_small),
-        phase("ops-monitor", 500, operations::monitor),
-        phase("ops-plugin", 500, operations::plugin_inspects),
-        phase("ops-plugin-write", 900, operations::plugin_operates),
-        phase("ops-rbac", 90, operations::rbac_is_minimal),
-        phase("ops-lease", 240, operations::operator_survives_loss_of_lease),
-        OPS_STOP,
-    ];
-    suite::run("operations", CLUSTER, &phases);
+    suite::run("operations", CLUSTER, &operations::PHASES);
 }
 
 #[test]
@@ -666,4 +645,34 @@ fn flagger() {
         phase("guide", 600, flagger::promotes_a_good_version_and_rolls_back_a_bad_one),
     ];
     suite::run("flagger", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn soak() {
+    suite::run("soak", Cluster { nodes: 1, ..CLUSTER }, &soak::PHASES);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn api_server() {
+    suite::run("api_server", Cluster { nodes: 1, ..CLUSTER }, &api_server::PHASES);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and the binary of release 0.6.0: see tests/kubernetes/README.md"]
+fn released_api_server() {
+    suite::run("released_api_server", Cluster { nodes: 1, ..CLUSTER }, &api_server::RELEASED_PHASES);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and the binary of release 0.6.0: see tests/kubernetes/README.md"]
+fn helm_3() {
+    suite::run("helm_3", Cluster { nodes: 1, ..CLUSTER }, &helm::PHASES_3);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and the binary of release 0.6.0: see tests/kubernetes/README.md"]
+fn helm_4() {
+    suite::run("helm_4", Cluster { nodes: 1, ..CLUSTER }, &helm::PHASES_4);
 }

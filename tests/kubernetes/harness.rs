@@ -146,6 +146,11 @@ impl Harness {
         println!("[{:7.1} s] {text}", self.begun.elapsed().as_secs_f32());
     }
 
+    /// A path in the cluster's state directory.
+    pub(crate) fn state(&self, name: &str) -> PathBuf {
+        self.run.join(name)
+    }
+
     /// Returns a path in this run's scratch directory.
     pub(crate) fn scratch(&self, name: &str) -> Outcome<PathBuf> {
         let folder = self.run.join("e2e");

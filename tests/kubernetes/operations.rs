@@ -32,6 +32,34 @@ use crate::{
     seconds,
 };
 
+use crate::suite::{Phase, phase};
+use crate::{CHART, CRDS, IMAGES, NODE, OPS_START, OPS_STOP};
+
+pub(crate) const PHASES: [Phase; 22] = [
+    IMAGES,
+    NODE,
+    CRDS,
+    CHART,
+    OPS_START,
+    phase("ops-scale", 400, scale),
+    phase("ops-image", 400, new_image),
+    phase("ops-update", 400, update),
+    phase("ops-rotate", 500, rotate),
+    phase("ops-drain", 400, drain).needs_three_nodes(),
+    phase("ops-partition", 400, partition).needs_three_nodes(),
+    phase("ops-power-cut", 400, power_cut).needs_three_nodes(),
+    phase("ops-hibernate", 200, hibernate),
+    phase("ops-heal", 500, heal),
+    phase("ops-recover", 500, recover),
+    phase("ops-idle", 200, writes_nothing_and_stays_small),
+    phase("ops-monitor", 500, monitor),
+    phase("ops-plugin", 500, plugin_inspects),
+    phase("ops-plugin-write", 900, plugin_operates),
+    phase("ops-rbac", 90, rbac_is_minimal),
+    phase("ops-lease", 240, operator_survives_loss_of_lease),
+    OPS_STOP,
+];
+
 /// The name of the datacenter and of its namespace.
 const NAME: &str = "ops";
 /// The namespace of its workloads.

@@ -19,6 +19,10 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("reports", "for generated policies, what Lictor reports agrees with real calls").uses(&[V0_5_0]),
     Suite::new("twin", "a generated workload does as well in the mesh as without it"),
     Suite::new("short_adoption", "a Consul with one server and a node agent moves by the guide"),
+    Suite::new("api_server", "after faults of the API server, the operator publishes what a fresh one does"),
+    Suite::new("released_api_server", "the same seeds find the faults of release 0.6.0").full_only().uses(&[V0_6_0]),
+    Suite::new("helm_3", "with Helm 3, the guides scale, upgrade and roll back to 0.6.0").full_only().uses(&[V0_6_0]),
+    Suite::new("helm_4", "the same with Helm 4").full_only().uses(&[V0_6_0]),
     Suite::new("defaults", "four lines give mTLS, a running shop joins, and stored datacenters stay").full_only(),
     Suite::new("released_twin", "the same seeds find the faults of release 0.5.0").full_only().uses(&[V0_5_0]),
     Suite::new("network", "under kube-router's policies, both ends of a call observe the same").full_only(),
@@ -43,6 +47,7 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("issuers", "cert-manager and Vault sign the mesh CA under traffic").full_only(),
     Suite::new("ipv6", "a cluster with IPv6 only; cert-manager").full_only(),
     Suite::new("dual_stack", "a dual-stack cluster; Multus").full_only(),
+    Suite::new("soak", "two hours of churn and calls leave memory, descriptors and series level").full_only(),
     Suite::new("upgrade_0_1_0", "`helm upgrade` from release 0.1.0").full_only().uses(&[V0_1_0]),
     Suite::new("upgrade_0_6_0", "`helm upgrade` from release 0.6.0").full_only().uses(&[V0_6_0]),
 ];
