@@ -102,6 +102,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="LictorLeaderFlapping", severity="warning"}', value: 1}
 
+  - name: a watch of the operator falls silent
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'lictor_operator_cache_age_seconds{lictor_datacenter="$datacenter", pod="a", resource="services"}'
+        values: 20+0x9 80+60x10
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorOperatorCacheStale", severity="warning"}', value: 1}
+
   - name: replicas diverge
     interval: 1m
     input_series:

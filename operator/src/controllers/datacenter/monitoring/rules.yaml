@@ -207,6 +207,13 @@ groups:
         annotations:
           summary: No operator replica reconciles $datacenter.
           runbook: docs/reference/runbook.md#lictoroperatordown
+      - alert: LictorOperatorCacheStale
+        expr: max by (lictor_datacenter) (lictor_operator_cache_age_seconds{lictor_datacenter="$datacenter"}) > 120
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The operator of $datacenter gets no changes from the API server; deleted intentions stay in effect.
+          runbook: docs/reference/runbook.md#lictoroperatorcachestale
       - alert: LictorWebhookDown
         expr: absent(lictor_operator_webhook_listening{lictor_datacenter="$datacenter"} == 1)
         for: 2m
