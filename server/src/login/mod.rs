@@ -130,8 +130,16 @@ struct Grant {
     role: Option<Link>,
     /// Whether the token covers only what the pod's proxy needs.
     is_restricted: bool,
-    /// The token of the previous login, if this one only extends it. An older backup then still knows the token.
-    renews: Option<Credential>,
+    token: TokenGrant,
+}
+
+/// The ACL token that a login returns.
+enum TokenGrant {
+    New,
+    /// That of the previous login, extended. An older backup then still knows the token.
+    Previous(Credential),
+    /// The agent's own token remains its only right, so that deleting it also ends the renewals.
+    Anonymous,
 }
 
 /// Verifies and grants a login. Leader only.
@@ -155,9 +163,10 @@ pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Res
     // The certificate first: if it cannot be signed, no token is left behind.
     let leaf = datacenter.signer.sign_agent_certificate(namespace, request.node.as_str(), &request.csr).await?;
 
-    let token = match grant.renews {
-        Some(token) => renew(datacenter, &token, request.node.clone()).await.map(|()| token)?,
-        None => create_token(datacenter, request, grant, leaf.valid_before).await?,
+    let token = match grant.token {
+        TokenGrant::New => create_token(datacenter, request, grant, leaf.valid_before).await?,
+        TokenGrant::Previous(token) => renew(datacenter, &token, request.node.clone()).await.map(|()| token)?,
+        TokenGrant::Anonymous => Credential::anonymous(),
     };
     datacenter.audit_log.log_login(&Author::of_login(
         method,
@@ -236,7 +245,10 @@ async fn authorize_pod(
     let role_name = service_account_role(&datacenter.settings.datacenter, &pod.namespace, &pod.service_account);
     let role = datacenter.published.load().role_id(&role_name).map(Link::to);
 
-    Ok((Grant { right: NameRight::Proven, join_token: None, role, is_restricted, renews: None }, pod.namespace))
+    Ok((
+        Grant { right: NameRight::Proven, join_token: None, role, is_restricted, token: TokenGrant::New },
+        pod.namespace,
+    ))
 }
 
 /// Verifies a join token. The login command consumes it later, atomically.
@@ -265,7 +277,7 @@ async fn authorize_join_token(datacenter: &ServerDatacenter, request: &Login) ->
         reject_live_name(datacenter, &request.node)?;
     }
 
-    Ok(Grant { right, join_token: Some(lookup), role: None, is_restricted: false, renews: None })
+    Ok(Grant { right, join_token: Some(lookup), role: None, is_restricted: false, token: TokenGrant::New })
 }
 
 /// Rejects the name of an agent that sends keepalives.

@@ -3,7 +3,7 @@
 //! Invariants
 //! - The agent shows the key of an earlier certificate of its node, and a token that could renew that certificate.
 //!   Neither is enough alone, so deleting the token keeps the agent out.
-//! - The login grants no service that the node's previous login did not.
+//! - The login creates no token, so it grants nothing that the shown token does not.
 
 use std::time::Duration;
 
@@ -11,11 +11,12 @@ use lictor_identity::earlier_key::{EarlierCertificate, ReturnCredential};
 use lictor_identity::{Roots, SpiffeId};
 use lictor_state::Store;
 use lictor_state::access::{LeaderTask, RESTRICTED_LOGIN};
+use lictor_types::address_table::POD_UID_META;
 use lictor_types::command::{LoginRenewal, NameRight};
 use lictor_types::rpc::{Credential, Login};
 use lictor_types::{ApiError, Command, NodeName, Requirement, Resource, Timestamp, Token};
 
-use super::{Grant, reject_live_name};
+use super::{Grant, TokenGrant, reject_live_name};
 use crate::datacenter::ServerDatacenter;
 use crate::leader::catalog;
 use crate::namespaces::namespace_of_token;
@@ -54,8 +55,8 @@ pub(super) async fn authorize(
         reject_live_name(datacenter, &request.node)?;
     }
 
-    let renews = previous.map(|_| token);
-    Ok(Grant { right: NameRight::FirstCome, join_token: None, role: None, is_restricted: false, renews })
+    let token = if previous.is_some() { TokenGrant::Previous(token) } else { TokenGrant::Anonymous };
+    Ok(Grant { right: NameRight::FirstCome, join_token: None, role: None, is_restricted: false, token })
 }
 
 /// Checks that the mesh CA has issued the earlier certificate to this node.
@@ -91,7 +92,7 @@ fn verify_key(
 /// Checks the request of a sidecar, which shows the token of its previous login.
 fn require_services(store: &Store, request: &Login, login: &Token) -> Result<(), ApiError> {
     // Kubernetes decides whether a pod may still log in.
-    if is_of_pod(store, login) {
+    if is_of_pod(store, &request.node, login) {
         return Err(ApiError::permission_denied("a pod logs in only with its ServiceAccount token"));
     }
 
@@ -127,8 +128,11 @@ fn require_node_write(
     Ok(())
 }
 
-fn is_of_pod(store: &Store, login: &Token) -> bool {
-    login.auth_method == RESTRICTED_LOGIN || namespace_of_token(store, login).is_some()
+/// A claim can be released, and a pod is not in the catalog at once, so any one sign is enough.
+fn is_of_pod(store: &Store, node: &NodeName, login: &Token) -> bool {
+    login.auth_method == RESTRICTED_LOGIN
+        || namespace_of_token(store, login).is_some()
+        || catalog::member(store, node).is_some_and(|member| member.meta.contains_key(POD_UID_META))
 }
 
 /// Whether `login` is the token of a sidecar on a machine, and its node is in the catalog.
@@ -136,7 +140,7 @@ fn is_of_pod(store: &Store, login: &Token) -> bool {
 /// Such a sidecar has no other lasting credential. Its token therefore outlasts its certificate, so that it is still
 /// valid after an outage, or in an old backup. The removal of the node deletes it.
 fn outlasts_certificate(store: &Store, node: &NodeName, login: &Token) -> bool {
-    !login.service_identities.is_empty() && !is_of_pod(store, login) && catalog::of_node(store, node).is_some()
+    !login.service_identities.is_empty() && !is_of_pod(store, node, login) && catalog::of_node(store, node).is_some()
 }
 
 /// When `login`, the token of `node`, expires if its certificate is valid `until` then.

@@ -100,6 +100,23 @@ async fn agent_needs_both_its_own_key_and_a_token_for_its_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deleting_the_token_of_a_returned_agent_ends_its_renewals() {
+    let server = server().await;
+    let (agent, token) = (join(&server, (NODE, &[])).await, agent_token(&server, NODE).await);
+    let node: NodeName = NODE.parse().unwrap();
+    let delete = async |accessor_id: String| {
+        server.datacenter.writer.carry_out(LeaderTask::Login, Command::TokenDelete(accessor_id)).await.unwrap();
+    };
+    delete(server.state().login_token(&node).unwrap().accessor_id.clone()).await;
+
+    come_back(&server, (NODE, &[]), &agent, &token).await.unwrap();
+    renew(&server.datacenter, &token, node.clone()).await.unwrap();
+
+    delete(token.secret.to_string()).await;
+    renew(&server.datacenter, &token, node).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
 async fn sidecar_keeps_its_token_and_gains_no_service() {
     let server = server().await;
     let sidecar = join(&server, (NODE, &["web"])).await;

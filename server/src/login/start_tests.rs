@@ -56,7 +56,8 @@ async fn pod_with_a_restricted_token_starts_in_three_writes_and_stops_in_two() {
     let (before, node) = (writes(), NODE.parse::<NodeName>().unwrap());
     let services = vec!["web".parse().unwrap()];
     let login = Login { proof: String::new(), node: node.clone(), services, csr: Vec::new(), node_id: Some(ID.into()) };
-    let grant = Grant { right: NameRight::Proven, join_token: None, role: None, is_restricted: true, renews: None };
+    let grant =
+        Grant { right: NameRight::Proven, join_token: None, role: None, is_restricted: true, token: TokenGrant::New };
     let token = create_token(datacenter, &login, grant, datacenter.now().after(SETTLED * 100)).await.unwrap();
     let local = start_agent(datacenter, &token, &tasks);
     sleep(SETTLED).await;

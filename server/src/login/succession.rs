@@ -74,7 +74,7 @@ mod tests {
     use lictor_types::rpc::{Login, Operation};
     use lictor_types::{Member, MemberStatus};
 
-    use super::super::{Grant, LOGIN_LIMIT, create_token};
+    use super::super::{Grant, LOGIN_LIMIT, TokenGrant, create_token};
     use super::*;
     use crate::leader::members::tests::member;
     use crate::testing;
@@ -94,7 +94,13 @@ mod tests {
     async fn start(datacenter: &ServerDatacenter, member: Member) -> Credential {
         let node_id = Some(ID.to_owned());
         let login = Login { proof: String::new(), node: node(), services: Vec::new(), csr: Vec::new(), node_id };
-        let grant = Grant { right: NameRight::Proven, join_token: None, role: None, is_restricted: false };
+        let grant = Grant {
+            right: NameRight::Proven,
+            join_token: None,
+            role: None,
+            is_restricted: false,
+            token: TokenGrant::New,
+        };
         let token = create_token(datacenter, &login, grant, datacenter.now().after(LOGIN_LIMIT * 100)).await.unwrap();
 
         datacenter.members.record_keepalive(member).unwrap();

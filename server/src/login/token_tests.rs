@@ -35,7 +35,8 @@ impl Fixture {
         }
         let (node, services) = (OWN.parse().unwrap(), vec!["api".parse().unwrap()]);
         let request = Login { proof: String::new(), node, services, csr: Vec::new(), node_id: None };
-        let grant = Grant { right: NameRight::Proven, join_token: None, role: None, is_restricted, renews: None };
+        let grant =
+            Grant { right: NameRight::Proven, join_token: None, role: None, is_restricted, token: TokenGrant::New };
         let until = server.datacenter.now().after(LOGIN_LIMIT * 100);
         let token = create_token(&server.datacenter, &request, grant, until).await.unwrap();
         Self { server, token }
