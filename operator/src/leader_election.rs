@@ -9,13 +9,14 @@
 mod lease;
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Method, Request};
 use kube::Client;
 use kube::client::Body;
 use lictor_runtime::Backoff;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -37,7 +38,11 @@ const RENEW_DEADLINE: Duration = Duration::from_secs(LEASE_SECONDS - CALL_TIMEOU
 
 /// The moment until which this replica may start writes. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct Tenure(watch::Sender<Option<Instant>>);
+pub(crate) struct Tenure {
+    deadline: watch::Sender<Option<Instant>>,
+    /// Each running write holds it for reading.
+    writes: Arc<RwLock<()>>,
+}
 
 /// A write was attempted after the renew deadline.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +57,12 @@ impl Tenure {
         let service = tower::service_fn(move |request: Request<Body>| {
             let (tenure, client) = (tenure.clone(), client.clone());
             async move {
-                if request.method() != Method::GET && tenure.has_expired() {
+                if request.method() == Method::GET {
+                    return client.send(request).await;
+                }
+
+                let _running = tenure.writes.read().await;
+                if tenure.has_expired() {
                     return Err(kube::Error::Service(Box::new(Fenced)));
                 }
                 client.send(request).await
@@ -63,15 +73,21 @@ impl Tenure {
 
     /// Records a successful write of the Lease that `began` then.
     fn extend(&self, began: Instant) {
-        self.0.send_replace(Some(began + RENEW_DEADLINE));
+        self.deadline.send_replace(Some(began + RENEW_DEADLINE));
     }
 
     fn end(&self) {
-        self.0.send_replace(None);
+        self.deadline.send_replace(None);
+    }
+
+    /// Lets the running writes complete, because a successor starts as soon as the Lease is released.
+    async fn end_after_writes(&self) {
+        let _exclusive = tokio::time::timeout(CALL_TIMEOUT, self.writes.write()).await;
+        self.end();
     }
 
     fn deadline(&self) -> Option<Instant> {
-        *self.0.borrow()
+        *self.deadline.borrow()
     }
 
     /// Whether this replica is the leader.
@@ -85,11 +101,11 @@ impl Tenure {
 
     async fn begun(&self) {
         // Cannot fail: `self` owns the sender.
-        let _ = self.0.subscribe().wait_for(|deadline| deadline.is_some_and(|it| it > Instant::now())).await;
+        let _ = self.deadline.subscribe().wait_for(|deadline| deadline.is_some_and(|it| it > Instant::now())).await;
     }
 
     async fn expired(&self) {
-        let mut changes = self.0.subscribe();
+        let mut changes = self.deadline.subscribe();
         while let Some(deadline) = self.deadline().filter(|_| !self.has_expired()) {
             // Either outcome calls for another look.
             let _ = tokio::time::timeout_at(deadline, changes.changed()).await;
@@ -130,9 +146,13 @@ pub(crate) async fn while_leading<Task: Future<Output = ()>>(
             tracing::warn!(identity, "lost leader Lease; stepping down");
         }
     };
+    let stopping = async {
+        shutdown.cancelled().await;
+        tenure.end_after_writes().await;
+    };
     tokio::select! {
         biased;
-        () = shutdown.cancelled() => {}
+        () = stopping => {}
         () = leading => {}
         () = campaign(&mut candidate, &tenure, relists) => {}
     }
@@ -194,7 +214,7 @@ fn log_failure(error: &kube::Error) {
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
-    use std::sync::{Arc, Weak};
+    use std::sync::Weak;
 
     use k8s_openapi::api::core::v1::ConfigMap;
     use kube::Api;
@@ -293,6 +313,23 @@ mod tests {
         replica.shutdown.cancel();
         running.await;
         assert_eq!(replica.api.object(PATH).unwrap()["spec"]["holderIdentity"], "b");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_is_released_only_after_the_running_write() {
+        let replica = Replica::default();
+        let mut running = Box::pin(replica.run());
+        run_for(MINUTE, &mut running).await;
+        replica.api.hang("/configmaps");
+        let mut write = Box::pin(replica.write());
+        run_for(Duration::from_secs(1), &mut write).await;
+
+        replica.shutdown.cancel();
+        run_for(Duration::from_secs(5), &mut running).await;
+        assert_eq!(replica.api.object(PATH).unwrap()["spec"]["holderIdentity"], "a");
+
+        running.await;
+        assert_eq!(replica.api.object(PATH).unwrap()["spec"]["holderIdentity"], Value::Null);
     }
 
     /// Writes the Lease as the replica `b` would, by a clock that is a year behind.

@@ -118,6 +118,11 @@ impl Metrics {
         watches.push(Arc::downgrade(freshness));
     }
 
+    #[cfg(test)]
+    pub(crate) fn cache_age(&self, resource: &str) -> Option<Duration> {
+        self.values().cache_ages().remove(resource)
+    }
+
     /// Sets or removes a datacenter's count of catalog nodes without a pod.
     pub(crate) fn set_ghost_nodes(&self, datacenter: &Names, count: Option<usize>) {
         let counts = &mut self.values().ghost_nodes;

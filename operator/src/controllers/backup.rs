@@ -48,6 +48,7 @@ use crate::backup_job::task::{Problem, Reason};
 use crate::k8s::cache::{Cache, Caches};
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
+use crate::k8s::salvage::{Salvaged, has_unknown_spec};
 use crate::k8s::time::whole_second;
 use crate::supervisor::Reconciles;
 
@@ -84,6 +85,8 @@ struct Pass<'a> {
     backups: Vec<ConsulBackup>,
     schedules: Vec<ConsulBackupSchedule>,
     restores: Vec<ConsulRestore>,
+    /// Whether a restore or a datacenter names a backup that is unknown, because it cannot be decoded.
+    has_unknown_source: bool,
 }
 
 /// Fills the caches, and runs a pass for each namespace that has changed or is due. Never returns.
@@ -212,19 +215,26 @@ async fn reconcile(context: &Context, namespace: &str, reconciles: &Reconciles) 
 
 async fn read<'a>(context: &'a Context, namespace: &'a str) -> Result<Pass<'a>, ApiError> {
     let jobs = Jobs { client: &context.client, namespace, image: &context.image };
+    let now = whole_second(context.clock.now());
+
+    let datacenters: Vec<_> = list(&jobs).await?.0.into_iter().map(|Salvaged(datacenter)| datacenter).collect();
+    let (backups, schedules) = (list(&jobs).await?.0, list(&jobs).await?.0);
+    let (restores, skipped_restores) = list(&jobs).await?;
+
     Ok(Pass {
         context,
-        now: whole_second(context.clock.now()),
-        datacenters: list(&jobs).await?,
-        backups: list(&jobs).await?,
-        schedules: list(&jobs).await?,
-        restores: list(&jobs).await?,
+        now,
+        has_unknown_source: skipped_restores > 0 || datacenters.iter().any(has_unknown_spec),
+        datacenters,
+        backups,
+        schedules,
+        restores,
         jobs,
     })
 }
 
-/// Lists a kind, oldest first. A kind without a CRD has no objects.
-async fn list<K>(jobs: &Jobs<'_>) -> Result<Vec<K>, ApiError>
+/// Lists a kind, oldest first, and counts the objects that cannot be decoded. A kind without a CRD has no objects.
+async fn list<K>(jobs: &Jobs<'_>) -> Result<(Vec<K>, usize), ApiError>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
 {
@@ -233,9 +243,10 @@ where
         listed => listed.map_err(ApiError::of("list", &K::plural(&())))?.items,
     };
 
+    let skipped = items.iter().filter(|item| item.0.is_err()).count();
     let mut items: Vec<K> = items.into_iter().filter_map(|item| item.0.ok()).collect();
     items.sort_by_key(|item| (item.creation_timestamp(), item.name_any()));
-    Ok(items)
+    Ok((items, skipped))
 }
 
 impl Pass<'_> {
@@ -247,6 +258,7 @@ impl Pass<'_> {
     fn serving(&self, name: &str) -> Result<&ConsulDatacenter, Problem> {
         let state = match self.datacenter(name) {
             None => "does not exist in this namespace",
+            Some(it) if has_unknown_spec(it) => "cannot be decoded",
             Some(it) if it.spec.hibernate => "hibernates",
             Some(it) if it.awaits_restore() => "has not restored its spec.restoreFrom yet",
             Some(it) if it.status.as_ref().is_none_or(|status| status.leader.is_none()) => "has no leader",

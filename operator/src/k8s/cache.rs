@@ -41,7 +41,7 @@ use crate::k8s::labels::CONSUL_STATUS;
 use crate::k8s::names::INJECTED_LABEL;
 use crate::k8s::network_policy;
 use crate::k8s::salvage::Salvaged;
-use crate::k8s::watch::{RECOVERED_AFTER, events};
+use crate::k8s::watch::{Confirmations, RECOVERED_AFTER, events_after};
 
 pub(crate) use definitions::Definition;
 pub(crate) use objects::CachedPod;
@@ -88,7 +88,7 @@ pub(crate) struct Caches {
 }
 
 /// The trimmed objects of one kind. Clones share them.
-pub(crate) struct Cache<T>(watch::Sender<Option<Objects<T>>>, Arc<Subscribers<T>>, Arc<FailedAt>);
+pub(crate) struct Cache<T>(watch::Sender<Option<Objects<T>>>, Arc<Subscribers<T>>, Arc<FailedAt>, Confirmations);
 
 /// When the watch last failed, unless it has had an event since.
 type FailedAt = watch::Sender<Option<Instant>>;
@@ -276,7 +276,11 @@ impl<T: PartialEq> Cache<T> {
     where
         K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
     {
-        let mut events = events(api, config);
+        if !self.is_listed() {
+            self.3.restart();
+        }
+
+        let mut events = events_after(self.3.clone(), api, config);
         let mut listed = Objects::new();
         while let Some(event) = events.next().await {
             // A list in progress has not reached the cache yet.
@@ -346,13 +350,13 @@ impl<T> Changes<T> {
 
 impl<T> Default for Cache<T> {
     fn default() -> Self {
-        Self(watch::Sender::new(None), Arc::default(), Arc::default())
+        Self(watch::Sender::new(None), Arc::default(), Arc::default(), Confirmations::default())
     }
 }
 
 impl<T> Clone for Cache<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone(), Arc::clone(&self.1), Arc::clone(&self.2))
+        Self(self.0.clone(), Arc::clone(&self.1), Arc::clone(&self.2), self.3.clone())
     }
 }
 

@@ -21,6 +21,8 @@ use serde_path_to_error::Segment;
 const PROBLEM: &str = "lictor.dev/undecodable";
 /// The parts of the spec that only the datacenter's own reconcile reads. That stops for any dropped field.
 const OF_SERVERS: [&str; 4] = ["servers", "gossip", "tls", "monitoring"];
+/// The exceptions in `servers`, which clients and gateways read.
+const SHARED: [&str; 2] = ["replicas", "allowedCIDRs"];
 /// How many fields are dropped one by one, before the complete spec and status are.
 const DROPS_MAX: usize = 16;
 
@@ -32,6 +34,11 @@ pub struct Salvaged(pub ConsulDatacenter);
 /// The field of `datacenter` that could not be decoded, with the cause.
 pub fn undecodable(datacenter: &ConsulDatacenter) -> Option<&str> {
     datacenter.metadata.annotations.as_ref()?.get(PROBLEM).map(String::as_str)
+}
+
+/// Whether a field was dropped on which more than the datacenter's own reconcile depends.
+pub(crate) fn has_unknown_spec(datacenter: &ConsulDatacenter) -> bool {
+    undecodable(datacenter).is_some() && datacenter.spec.paused
 }
 
 impl<'de> Deserialize<'de> for Salvaged {
@@ -54,8 +61,7 @@ fn salvage(mut object: Value) -> Result<ConsulDatacenter, serde_json::Error> {
 
         let path = if drops < DROPS_MAX { path_of_error(&object) } else { Vec::new() };
         problem.get_or_insert_with(|| format!("{}: {error}", path.join(".")));
-        is_confined &=
-            matches!(&path[..], [spec, part, _, ..] if spec == "spec" && OF_SERVERS.contains(&part.as_str()));
+        is_confined &= is_of_servers(&path);
         drop_field(&mut object, &path);
         drops += 1;
     };
@@ -68,6 +74,12 @@ fn salvage(mut object: Value) -> Result<ConsulDatacenter, serde_json::Error> {
         datacenter.spec.paused |= !is_confined;
     }
     Ok(datacenter)
+}
+
+fn is_of_servers(path: &[String]) -> bool {
+    let [root, part, field, ..] = path else { return false };
+
+    root == "spec" && OF_SERVERS.contains(&part.as_str()) && !SHARED.contains(&field.as_str())
 }
 
 /// The keys that lead to the field that fails. For an element, they lead to its list.
@@ -156,7 +168,12 @@ mod tests {
 
     #[test]
     fn any_other_field_pauses_the_datacenter() {
-        for spec in [json!({ "profile": "OfALaterRelease" }), json!({ "inject": { "namespaces": [1] } }), json!(7)] {
+        for spec in [
+            json!({ "profile": "OfALaterRelease" }),
+            json!({ "inject": { "namespaces": [1] } }),
+            json!({ "servers": { "replicas": "many" } }),
+            json!(7),
+        ] {
             let datacenter = decoded(spec.clone());
 
             assert!(undecodable(&datacenter).is_some() && datacenter.spec.paused, "{spec}");

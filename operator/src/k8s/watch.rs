@@ -55,8 +55,28 @@ tokio::task_local! {
 pub(crate) struct Freshness {
     /// The plural of its kind.
     pub resource: String,
-    /// The last confirmation, and the one before it.
-    confirmed: Mutex<[Instant; 2]>,
+    confirmed: Confirmations,
+}
+
+/// The last confirmation of a cache's objects, and the one before it. Clones share them.
+#[derive(Clone)]
+pub(super) struct Confirmations(Arc<Mutex<[Instant; 2]>>);
+
+impl Default for Confirmations {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new([Instant::now(); 2])))
+    }
+}
+
+impl Confirmations {
+    /// Counts from now, for a cache that has no objects yet.
+    pub(super) fn restart(&self) {
+        *self.lock() = [Instant::now(); 2];
+    }
+
+    fn lock(&self) -> MutexGuard<'_, [Instant; 2]> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Freshness {
@@ -67,22 +87,18 @@ impl Freshness {
 
     /// Records that the API server has sent a part of the watch, or its regular end.
     pub(super) fn confirm(&self) {
-        let mut confirmed = self.confirmed();
+        let mut confirmed = self.confirmed.lock();
         *confirmed = [Instant::now(), confirmed[0]];
     }
 
     pub(crate) fn age(&self) -> Duration {
-        self.confirmed()[0].elapsed()
+        self.confirmed.lock()[0].elapsed()
     }
 
     /// Withdraws the last confirmation, which was an error event.
     fn retract(&self) {
-        let mut confirmed = self.confirmed();
+        let mut confirmed = self.confirmed.lock();
         confirmed[0] = confirmed[1];
-    }
-
-    fn confirmed(&self) -> MutexGuard<'_, [Instant; 2]> {
-        self.confirmed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -91,8 +107,20 @@ pub(crate) fn events<K>(api: Api<K>, config: watcher::Config) -> BoxStream<'stat
 where
     K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
+    events_after(Confirmations::default(), api, config)
+}
+
+/// Like [`events`], for a cache that still has the objects of an earlier watch, and so also their age.
+pub(super) fn events_after<K>(
+    confirmed: Confirmations,
+    api: Api<K>,
+    config: watcher::Config,
+) -> BoxStream<'static, watcher::Result<Event<K>>>
+where
+    K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
+{
     let resource = api.resource_url().rsplit('/').next().unwrap_or_default().to_owned();
-    let freshness = Arc::new(Freshness { resource, confirmed: Mutex::new([Instant::now(); 2]) });
+    let freshness = Arc::new(Freshness { resource, confirmed });
     METRICS.add_watch(&freshness);
 
     let config = config.page_size(PAGE_SIZE).timeout(WATCH_SECONDS);
@@ -153,11 +181,12 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use http::Response;
-    use k8s_openapi::api::core::v1::Pod;
+    use k8s_openapi::api::core::v1::{Endpoints, Pod};
     use kube::Client;
     use kube::client::Body;
 
     use super::*;
+    use crate::k8s::cache::Cache;
     use crate::testing::{FakeApi, run_for};
 
     #[tokio::test(start_paused = true)]
@@ -174,6 +203,19 @@ mod tests {
 
         let lists = lists.load(Ordering::Relaxed);
         assert!((15..=50).contains(&lists), "{lists}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_watch_keeps_the_age_of_the_objects_that_it_has_not_replaced() {
+        let (api, cache) = (FakeApi::default(), Cache::<()>::default());
+        let follow = || cache.follow(Api::<Endpoints>::all(api.client()), watcher::Config::default(), |_| Some(()));
+        run_for(Duration::from_secs(1), Box::pin(follow())).await;
+        tokio::time::advance(Duration::from_secs(300)).await;
+
+        api.hang("/endpoints");
+        let mut second = Box::pin(follow());
+        run_for(Duration::from_secs(1), &mut second).await;
+        assert!(METRICS.cache_age("endpoints") >= Some(Duration::from_secs(300)));
     }
 
     #[tokio::test(start_paused = true)]

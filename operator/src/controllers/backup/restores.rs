@@ -52,6 +52,10 @@ pub(super) fn is_confirmed(restore: &ConsulRestore, datacenter: &ConsulDatacente
 
 /// Whether a restore that has not ended reads the file of `backup`.
 pub(super) fn is_needed(pass: &Pass<'_>, backup: &ConsulBackup) -> bool {
+    if pass.has_unknown_source {
+        return true;
+    }
+
     let restores = pass.restores.iter().filter(|it| !phase(it).is_final()).map(|it| &it.spec.source);
     let initial = pass.datacenters.iter().filter(|it| it.awaits_restore());
     let initial = initial.filter_map(|it| Some(&it.spec.restore_from.as_ref()?.source));

@@ -21,7 +21,7 @@ use crate::k8s::cache::{CachedNamespace, CachedService};
 use crate::k8s::labels::{ACME_SOLVER_LABEL, SIDECAR};
 use crate::k8s::names::Names;
 use crate::k8s::pod_spec::all_containers;
-use crate::k8s::salvage::undecodable;
+use crate::k8s::salvage::{has_unknown_spec, undecodable};
 
 /// Name of consul-k8s' sidecar, and prefix of its sidecars in a pod with several services.
 const CONSUL_SIDECAR: &str = "consul-dataplane";
@@ -253,8 +253,7 @@ fn decide<'a>(
 
     let requested = annotations.exact(DATACENTER).map(|annotation| annotation.value);
     let datacenter = choose_datacenter(requested, context.namespace, context.datacenters)?;
-    // Only a field of the servers leaves such a datacenter unpaused, and no sidecar depends on one.
-    if let Some(problem) = undecodable(datacenter).filter(|_| datacenter.spec.paused) {
+    if let Some(problem) = undecodable(datacenter).filter(|_| has_unknown_spec(datacenter)) {
         let datacenter = Names::new(datacenter).full_name();
         return Err(AdmissionError::Undecodable { datacenter, problem: problem.to_owned() });
     }

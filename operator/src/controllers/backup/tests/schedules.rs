@@ -107,6 +107,18 @@ async fn retention_keeps_the_count_and_always_the_newest_completed_backup() {
 }
 
 #[tokio::test]
+async fn undecodable_field_of_the_servers_stops_no_backup_and_an_unknown_source_expires_none() {
+    let fixture = fixture(json!({ "retain": { "count": 1 } }));
+    fixture.patch("consuldatacenters/dc1", json!({ "spec": { "gossip": { "rotation": 202_701_042_130_u64 } } }));
+    run(&fixture, 1, true).await;
+    assert_eq!(fixture.get("consulbackups/s-20300301-0100")["status"]["phase"], "Completed");
+
+    fixture.create("ConsulRestore", "r", json!({ "datacenterName": "dc1", "source": 7 }));
+    run(&fixture, 2, true).await;
+    assert_eq!(backups(&fixture), ["0100", "0200"]);
+}
+
+#[tokio::test]
 async fn health_reports_failed_and_overdue_backups() {
     assert_eq!(health(&TestNamespace::new()).await, None);
     let fixture = fixture(json!({}));
