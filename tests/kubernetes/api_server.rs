@@ -7,6 +7,7 @@
 
 mod changes;
 mod faults;
+mod large;
 mod proxy;
 mod published;
 
@@ -26,8 +27,15 @@ use crate::manifests::{self, DATACENTER, SYSTEM};
 use crate::suite::{Phase, phase};
 use crate::{CHART, CRDS, Fixture, IMAGES, NODE, reports, seconds, upgrade};
 
-pub(crate) const PHASES: [Phase; 6] =
-    [IMAGES, NODE, CRDS, CHART, phase("start", 300, start), phase("seeds", 14_400, equals_a_fresh_operator)];
+pub(crate) const PHASES: [Phase; 7] = [
+    IMAGES,
+    NODE,
+    CRDS,
+    CHART,
+    phase("start", 300, start),
+    phase("seeds", 14_400, equals_a_fresh_operator),
+    phase("large", 1200, large::doctor_stays_small).full_only(),
+];
 pub(crate) const RELEASED_PHASES: [Phase; 5] = [
     IMAGES,
     NODE,
@@ -38,11 +46,15 @@ pub(crate) const RELEASED_PHASES: [Phase; 5] = [
 
 /// The member namespace.
 const NAMESPACE: &str = "shop";
+/// With its version, because kubectl's discovery cache may come from a cluster with the CRD of another release.
+const DATACENTERS: &str = "consuldatacenters.v1alpha1.lictor.dev";
 const RECOVERY: Duration = seconds(60);
 /// How long a controller may lag behind current caches, as after a write that has timed out.
 const UNREPORTED_MAX: Duration = seconds(25);
 /// How long what is published must stay the same before it counts as final.
 const SETTLE: Duration = seconds(3);
+/// Between two comparisons, each of which starts several programs.
+const POLL_INTERVAL: Duration = seconds(1);
 
 fn start(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
@@ -64,7 +76,7 @@ fn start(fixture: &Fixture) -> Outcome {
         manifests::object("lictor.dev/v1alpha1", "ConsulDatacenter", SYSTEM, DATACENTER, spec),
     ]))?;
 
-    let ready = ["kubectl", "wait", "--for=condition=Ready", "-n", SYSTEM, "cdc", DATACENTER, "--timeout=150s"];
+    let ready = ["kubectl", "wait", "--for=condition=Ready", "-n", SYSTEM, DATACENTERS, DATACENTER, "--timeout=150s"];
     harness.run(seconds(160), &ready).map(drop)
 }
 
@@ -149,6 +161,7 @@ fn wait_for_recovery(fixture: &Fixture) -> Outcome<(Published, Duration)> {
     let mut last = (Published::read(fixture)?, began.elapsed());
 
     loop {
+        std::thread::sleep(POLL_INTERVAL);
         let claims_to_be_current = claims_to_be_current(harness, began.elapsed());
         let published = Published::read(fixture)?;
         let caught_up = published.has_caught_up(harness);

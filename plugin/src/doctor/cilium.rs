@@ -83,7 +83,8 @@ mod tests {
         ] {
             let (api, metadata) = (FakeApi::default(), json!({"name": CONFIG_MAP, "namespace": "cilium"}));
             api.hold("/api/v1/namespaces/cilium/configmaps/cilium-config", json!({"metadata": metadata, "data": data}));
-            let checks = check(&cluster(&api), &datacenter(json!({"inject": inject}), json!({}))).await.unwrap();
+            let checks =
+                check(&cluster(&api), &datacenter(json!({"inject": inject}), json!({})), Ok(&[])).await.unwrap();
             let matching = checks.iter().filter(|it| expected.is_some_and(|part| it.text().contains(part))).count();
             assert_eq!([checks.len(), matching], [usize::from(expected.is_some()); 2], "{data}: {checks:?}");
         }

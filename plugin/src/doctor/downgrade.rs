@@ -104,28 +104,56 @@ fn source_address(datacenter: &Datacenter, sidecars: &[Sidecar]) -> Vec<Check> {
 }
 
 fn network_policies(policies: &[NetworkPolicy], sidecars: &[Sidecar]) -> Option<Check> {
-    let names_ports = |policy: &&NetworkPolicy| {
+    let lacks_inbound_port = |policy: &&NetworkPolicy| {
         let spec = json!(policy.spec);
-        let rules = ["ingress", "egress"].into_iter().flat_map(|direction| spec[direction].as_array()).flatten();
-        let ports: Vec<_> = rules.flat_map(|rule| rule["ports"].as_array()).flatten().collect();
-
-        !ports.is_empty() && !ports.iter().any(|port| port["port"] == 20000)
+        cuts_off(&spec["ingress"], "from") || cuts_off(&spec["egress"], "to")
     };
     let is_meshed = |policy: &&NetworkPolicy| {
         sidecars.iter().any(|sidecar| policy.metadata.namespace.as_deref() == Some(sidecar.namespace()))
     };
-    let names: Vec<_> = policies.iter().filter(names_ports).filter(is_meshed).map(qualified).collect();
+    let names: Vec<_> = policies.iter().filter(lacks_inbound_port).filter(is_meshed).map(qualified).collect();
     if names.is_empty() {
         return None;
     }
 
-    let message =
-        format!("a sidecar of {PREVIOUS} sends all mTLS to port 20000, which is not named by {}", some_of(names));
+    let message = format!(
+        "a sidecar of {PREVIOUS} sends all mTLS to port 20000, which a rule does not admit in {}",
+        some_of(names)
+    );
     Some(Check::warning(
         NAME,
         message,
-        "admit that port wherever such a NetworkPolicy admits calls between meshed pods",
+        "add that port to each rule for calls between meshed pods; it admits those callers to every port of the pod, so \
+         restrict them with intentions first",
     ))
+}
+
+/// Whether one of `rules` admits its peers to an application's port, and none admits them to the inbound port.
+fn cuts_off(rules: &Value, peers: &str) -> bool {
+    /// DNS, the servers and merged metrics, which no sidecar dials with the mesh's mTLS.
+    const OUTSIDE_MESH: [u64; 3] = [53, 8300, 20200];
+    const INBOUND: u64 = 20000;
+
+    let is_tcp = |port: &&Value| port["protocol"].as_str().is_none_or(|protocol| protocol == "TCP");
+    let is_application = |port: &Value| port["port"].as_u64().is_none_or(|number| !OUTSIDE_MESH.contains(&number));
+    let is_inbound = |port: &Value| match port["port"].as_u64() {
+        Some(first) => (first..=port["endPort"].as_u64().unwrap_or(first)).contains(&INBOUND),
+        None => port["port"].is_null() || port["port"] == "lictor-mesh-0",
+    };
+    let admits_inbound = |rule: &&Value| {
+        elements(&rule["ports"]).is_empty() || elements(&rule["ports"]).iter().filter(is_tcp).any(is_inbound)
+    };
+
+    elements(rules).iter().any(|rule| {
+        let covers = |other: &Value| elements(&other[peers]).is_empty() || other[peers] == rule[peers];
+
+        elements(&rule["ports"]).iter().filter(is_tcp).any(is_application)
+            && !elements(rules).iter().filter(admits_inbound).any(covers)
+    })
+}
+
+fn elements(list: &Value) -> &[Value] {
+    list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 async fn dotted_names(cluster: &Cluster) -> Result<Option<Check>> {
@@ -180,6 +208,25 @@ mod tests {
             (json!({ "routes": [{ "match": { "http": { "header": [{ "name": "x.y" }] } } }] }), false),
         ] {
             assert_eq!(has_dotted_name(&spec, ""), is_dotted, "{spec}");
+        }
+    }
+
+    #[test]
+    fn each_rule_needs_the_inbound_port_for_its_own_peers() {
+        let (web, db) = (json!([{ "podSelector": {} }]), json!([{ "namespaceSelector": {} }]));
+        let rule = |from: &Value, port: Value| json!({ "from": from, "ports": [port] });
+        let application = rule(&web, json!({ "port": 8080 }));
+
+        for (rules, is_cut_off) in [
+            (json!([application]), true),
+            (json!([application, rule(&db, json!({ "port": 20000 }))]), true),
+            (json!([application, rule(&web, json!({ "port": 20000, "protocol": "UDP" }))]), true),
+            (json!([application, rule(&web, json!({ "port": 20000 }))]), false),
+            (json!([application, {}]), false),
+            (json!([rule(&web, json!({ "port": 1024, "endPort": 30000 }))]), false),
+            (json!([rule(&web, json!({ "port": 53 }))]), false),
+        ] {
+            assert_eq!(cuts_off(&rules, "from"), is_cut_off, "{rules}");
         }
     }
 

@@ -8,7 +8,7 @@ use lictor_tests::tools;
 use serde_json::json;
 
 use super::proxy::{Mode, Proxy};
-use super::{changes, published};
+use super::{DATACENTERS, changes, published};
 use crate::harness::{Harness, Outcome};
 use crate::install::OPERATOR_SELECTOR;
 use crate::manifests::{self, SYSTEM};
@@ -82,6 +82,7 @@ fn during(harness: &Harness, proxy: &Proxy, rng: &SeededRng, mode: Mode, check: 
     let mut result = changes::make(harness, rng);
     while result.is_ok() && began.elapsed() < LENGTH {
         result = published::inject(harness).and_then(|_| check());
+        std::thread::sleep(super::POLL_INTERVAL);
     }
 
     proxy.set(Mode::Healthy);
@@ -174,13 +175,20 @@ fn restart_beside_undecodable_object(harness: &Harness) -> Outcome {
     let restarted = restart_operator(harness).and_then(|()| published::inject(harness));
     let reported = restarted.and_then(|_| {
         harness.eventually("a condition that names the field", seconds(60), || {
-            let status =
-                harness.kubectl(&["get", "cdc/other", "-n", STRANGER, "-o", "jsonpath={.status.conditions}"])?;
+            let status = harness.kubectl(&[
+                "get",
+                DATACENTERS,
+                "other",
+                "-n",
+                STRANGER,
+                "-o",
+                "jsonpath={.status.conditions}",
+            ])?;
             if status.contains("spec.gossip.rotation") { Ok(()) } else { Err(status) }
         })
     });
 
-    harness.kubectl(&["delete", "cdc/other", "-n", STRANGER])?;
+    harness.kubectl(&["delete", DATACENTERS, "other", "-n", STRANGER])?;
     reported
 }
 

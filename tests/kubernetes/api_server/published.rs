@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::NAMESPACE;
+use super::{DATACENTERS, NAMESPACE};
 use crate::Fixture;
 use crate::harness::{Harness, Outcome};
 use crate::install::OPERATOR_SELECTOR;
@@ -39,7 +39,8 @@ impl Published {
             published.remove(&format!("{ROWS}{address}"));
         }
 
-        let resources = harness.kubectl_json(&["get", "serviceintentions,servicedefaults,cdc", "-A"])?;
+        let kinds = format!("serviceintentions,servicedefaults,{DATACENTERS}");
+        let resources = harness.kubectl_json(&["get", &kinds, "-A"])?;
         for resource in items(&resources["items"]) {
             let conditions = items(&resource["status"]["conditions"]);
             let conditions =

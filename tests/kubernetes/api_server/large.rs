@@ -1,0 +1,50 @@
+//! `doctor` stays small in a large cluster.
+
+use serde_json::{Value, json};
+
+use super::NAMESPACE;
+use crate::harness::Outcome;
+use crate::manifests::{API, Workload};
+use crate::{Fixture, plugin, seconds};
+
+const PODS: usize = 5000;
+const RESIDENT_MIB_MAX: u64 = 150;
+/// With these, a stored pod has about 20 kB, as real ones do.
+const VARIABLES: usize = 60;
+
+/// Posts the pod in the file `$0` for `$1` times, on one connection.
+const CREATE: &str = r#"kubectl proxy --port=18001 >/dev/null & trap "kill $!" EXIT
+curl -sSf --retry 10 --retry-connrefused -H 'Content-Type: application/json' -d "@$0" \
+    "http://127.0.0.1:18001/api/v1/namespaces/$2/pods?fieldManager=client-[1-$1]" >/dev/null"#;
+/// Runs `doctor` from the directory `$0`, and prints its report and then its peak resident size.
+const MEASURE: &str = r#""$0/kubectl-lictor" doctor &
+while peak=$(grep VmHWM "/proc/$!/status"); do last=$peak; sleep 0.02; done
+echo "$last""#;
+
+pub(super) fn doctor_stays_small(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
+    let file = harness.write("large-pod.json", &pod().to_string())?;
+    harness.run(seconds(900), &["sh", "-c", CREATE, &file, &PODS.to_string(), NAMESPACE])?;
+
+    let output = harness.run(seconds(300), &["sh", "-c", MEASURE, &plugin::install(harness)?])?;
+    if !output.contains(&PODS.to_string()) && !output.contains(&format!("{} more", PODS - 5)) {
+        return Err(format!("doctor has not counted {PODS} pods:\n{output}"));
+    }
+
+    let kibibytes = output.rsplit("VmHWM:").next().and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+    let mebibytes = kibibytes.ok_or_else(|| format!("no resident size in:\n{output}"))? / 1024;
+    harness.log(&format!("summary: doctor has a peak resident size of {mebibytes} MiB at {PODS} meshed pods"));
+    if mebibytes < RESIDENT_MIB_MAX { Ok(()) } else { Err(format!("doctor needs {mebibytes} MiB")) }
+}
+
+/// A pod that gets a sidecar, and that no scheduler places.
+fn pod() -> Value {
+    let mut pod = Workload { namespace: NAMESPACE, ..Workload::transparent(super::changes::SELECTED, API) }.pod();
+    let variable = |number| json!({"name": format!("SETTING_{number}"), "value": "v".repeat(60)});
+
+    pod["metadata"]["name"] = Value::Null;
+    pod["metadata"]["generateName"] = json!("large-");
+    pod["spec"]["schedulerName"] = json!("none");
+    pod["spec"]["containers"][0]["env"] = (0..VARIABLES).map(variable).collect();
+    pod
+}
