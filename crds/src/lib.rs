@@ -175,6 +175,7 @@ mod tests {
         let mut expected = serde_json::to_value(definition).expect("serializes");
         let status = &mut expected["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["status"];
         status["default"] = serde_json::json!({ "observedGeneration": -1 });
+        crate::bound_integers(&mut expected);
         assert_eq!(read, expected);
     }
 

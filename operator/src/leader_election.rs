@@ -308,7 +308,10 @@ mod tests {
         replica.api.hold(PATH, lease);
         run_for(Duration::from_secs(6), &mut running).await;
         replica.write().await.expect_err("fenced");
-        run_for(MINUTE, &mut running).await;
+        for count in 0..12 {
+            renew_as_other(&replica.api, count);
+            run_for(RENEW_INTERVAL, &mut running).await;
+        }
         assert_eq!(replica.tasks(), [false]);
         replica.shutdown.cancel();
         running.await;

@@ -225,7 +225,7 @@ impl Stored {
         }
     }
 
-    /// The paths in the collection at `path`, if it is one. Understands selectors of the form `key=value`.
+    /// The paths in the collection at `path`, if it is one. Understands selectors of the forms `key=value` and `key!=value`.
     fn list(&self, path: &str, query: &str) -> Option<Vec<String>> {
         let segments: Vec<&str> = path.split('/').skip(if path.starts_with("/apis/") { 4 } else { 3 }).collect();
         let ([plural] | ["namespaces", _, plural]) = segments[..] else { return None };
@@ -235,7 +235,10 @@ impl Stored {
             let parent = at.rsplit_once('/').map_or("", |(parent, _)| parent);
             let mut required = selector.split("%2C").filter_map(|pair| pair.split_once("%3D"));
             (parent == path || segments.len() == 1 && parent.ends_with(&format!("/{plural}")))
-                && required.all(|(key, value)| object["metadata"]["labels"][key] == value)
+                && required.all(|(key, value)| match key.strip_suffix("%21") {
+                    Some(key) => object["metadata"]["labels"][key] != value,
+                    None => object["metadata"]["labels"][key] == value,
+                })
         };
         let prefix = if segments.len() == 1 { "" } else { path };
         Some(self.below(prefix).filter(is_listed).map(|(path, _)| path.clone()).collect())

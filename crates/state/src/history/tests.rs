@@ -131,7 +131,7 @@ fn writer_after_a_thousand_idle_ones_has_a_queue_of_its_own() {
     }
 
     driver.apply("ann", kv(KvVerb::Set, "ann"));
-    for round in 0..5_000 {
+    for round in 0..10_000 {
         driver.apply("busy", kv(KvVerb::Set, &format!("busy/{round}")));
     }
 

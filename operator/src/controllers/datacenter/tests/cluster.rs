@@ -16,6 +16,7 @@ use crate::controllers::backup::tests as backups;
 use crate::controllers::datacenter::{Context, Error, ReconcileCache, reconcile};
 use crate::k8s::digest::digest;
 use crate::k8s::events::Events;
+use crate::k8s::salvage::Salvaged;
 use crate::k8s::time::whole_second;
 use crate::servers::testing::FakeServers;
 use crate::settings::OperatorSettings;
@@ -87,7 +88,7 @@ impl TestCluster {
 
     /// Reconciles once.
     pub(super) async fn pass(&self) -> Result<Action, Error> {
-        let datacenter: ConsulDatacenter = serde_json::from_value(self.resource()).expect("a legal resource");
+        let Salvaged(datacenter) = serde_json::from_value(self.resource()).expect("a legal resource");
         self.watch.lock().expect("not poisoned").apply_watcher_event(&Event::Apply(datacenter.clone()));
         reconcile(Arc::new(datacenter), self.context.clone()).await
     }
