@@ -11,7 +11,7 @@ mod datacenters;
 mod listener;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use kube::core::admission::AdmissionResponse;
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::listener::{is_enabled, serve};
 use crate::k8s::names::Names;
-use crate::k8s::watch::Freshness;
+use crate::k8s::watch::cache_ages;
 
 /// The label that names a ConsulDatacenter, as `NAMESPACE/NAME`.
 pub(crate) const DATACENTER_LABEL: &str = "lictor_datacenter";
@@ -58,7 +58,6 @@ struct Values {
     webhook_certificate_expiry: Option<SystemTime>,
     /// By the value of [`DATACENTER_LABEL`].
     ghost_nodes: BTreeMap<String, usize>,
-    watches: Vec<Weak<Freshness>>,
 }
 
 /// The count of each result, and the durations of all.
@@ -80,7 +79,6 @@ impl Metrics {
             is_webhook_listening: false,
             webhook_certificate_expiry: None,
             ghost_nodes: BTreeMap::new(),
-            watches: Vec::new(),
         }))
     }
 
@@ -108,19 +106,6 @@ impl Metrics {
     /// Records when the certificate that the webhook serves expires.
     pub(crate) fn set_webhook_certificate_expiry(&self, expiry: Option<SystemTime>) {
         self.values().webhook_certificate_expiry = expiry;
-    }
-
-    /// Exports the age of a watch for as long as it runs.
-    pub(crate) fn add_watch(&self, freshness: &Arc<Freshness>) {
-        let watches = &mut self.values().watches;
-
-        watches.retain(|watch| watch.strong_count() > 0);
-        watches.push(Arc::downgrade(freshness));
-    }
-
-    #[cfg(test)]
-    pub(crate) fn cache_age(&self, resource: &str) -> Option<Duration> {
-        self.values().cache_ages().remove(resource)
     }
 
     /// Sets or removes a datacenter's count of catalog nodes without a pod.
@@ -154,7 +139,7 @@ impl Metrics {
         {
             out.gauge(WEBHOOK_CERTIFICATE_EXPIRY, &[], expiry.as_secs());
         }
-        for (resource, age) in values.cache_ages() {
+        for (resource, age) in cache_ages() {
             out.gauge(CACHE_AGE, &[("resource", &resource)], age.as_secs());
         }
         for (controller, operations) in &values.reconciles {
@@ -177,19 +162,6 @@ impl Metrics {
 
     fn values(&self) -> MutexGuard<'_, Values> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Values {
-    /// For each resource, the age of its oldest watch.
-    fn cache_ages(&self) -> BTreeMap<String, Duration> {
-        let mut ages = BTreeMap::<_, Duration>::new();
-        for watch in self.watches.iter().filter_map(Weak::upgrade) {
-            let oldest = ages.entry(watch.resource.clone()).or_default();
-            *oldest = watch.age().max(*oldest);
-        }
-
-        ages
     }
 }
 

@@ -4,8 +4,9 @@
 //! - A watch whose connection is silent fails within [`SILENCE_LIMIT`], because the API server ends a healthy one sooner.
 //! - A watch that keeps failing is repeated less and less often, also if its failure comes during a list.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -16,8 +17,6 @@ use kube::{Api, Resource};
 use lictor_runtime::{Backoff, Rng, SystemRng};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
-
-use crate::metrics::METRICS;
 
 /// The API server ends each watch after this long, and the watcher resumes it. kube's default is 290 s.
 const WATCH_SECONDS: u32 = 25;
@@ -46,15 +45,18 @@ static RELIST_INTERVAL: LazyLock<Option<Duration>> = LazyLock::new(|| {
     }
 });
 
+/// The running watches of this process, and some that have ended.
+static WATCHES: Mutex<Vec<Weak<Freshness>>> = Mutex::new(Vec::new());
+
 tokio::task_local! {
     /// kube's watcher reports neither bookmarks nor the end of a watch, so the client notes them here.
     static FRESHNESS: Arc<Freshness>;
 }
 
 /// Until when a watch is known to have delivered every change.
-pub(crate) struct Freshness {
+pub(super) struct Freshness {
     /// The plural of its kind.
-    pub resource: String,
+    resource: String,
     confirmed: Confirmations,
 }
 
@@ -91,7 +93,7 @@ impl Freshness {
         *confirmed = [Instant::now(), confirmed[0]];
     }
 
-    pub(crate) fn age(&self) -> Duration {
+    fn age(&self) -> Duration {
         self.confirmed.lock()[0].elapsed()
     }
 
@@ -100,6 +102,24 @@ impl Freshness {
         let mut confirmed = self.confirmed.lock();
         confirmed[0] = confirmed[1];
     }
+}
+
+/// For each resource, the age of its oldest watch.
+pub(crate) fn cache_ages() -> BTreeMap<String, Duration> {
+    let mut ages = BTreeMap::<_, Duration>::new();
+    for watch in watches().iter().filter_map(Weak::upgrade) {
+        let oldest = ages.entry(watch.resource.clone()).or_default();
+        *oldest = watch.age().max(*oldest);
+    }
+
+    ages
+}
+
+fn watches() -> MutexGuard<'static, Vec<Weak<Freshness>>> {
+    let mut watches = WATCHES.lock().unwrap_or_else(PoisonError::into_inner);
+    watches.retain(|watch| watch.strong_count() > 0);
+
+    watches
 }
 
 /// Lists and watches the objects that `config` selects. Errors are logged and retried, and the stream never ends.
@@ -121,7 +141,7 @@ where
 {
     let resource = api.resource_url().rsplit('/').next().unwrap_or_default().to_owned();
     let freshness = Arc::new(Freshness { resource, confirmed });
-    METRICS.add_watch(&freshness);
+    watches().push(Arc::downgrade(&freshness));
 
     let config = config.page_size(PAGE_SIZE).timeout(WATCH_SECONDS);
     let until_relist = move || watcher(api.clone(), config.clone()).take_until(relist_due());
@@ -215,7 +235,7 @@ mod tests {
         api.hang("/endpoints");
         let mut second = Box::pin(follow());
         run_for(Duration::from_secs(1), &mut second).await;
-        assert!(METRICS.cache_age("endpoints") >= Some(Duration::from_secs(300)));
+        assert!(cache_ages()["endpoints"] >= Duration::from_secs(300));
     }
 
     #[tokio::test(start_paused = true)]
