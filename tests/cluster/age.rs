@@ -67,7 +67,7 @@ fn every_part_with_a_valid_credential_returns() {
 #[test]
 #[ignore = "left to --full: needs the binary of release 0.6.0"]
 fn same_seeds_find_the_faults_of_0_6_0() {
-    let results = live(&V0_6_0.binary(), 0..20);
+    let results = live(&V0_6_0.binary(), 0..50);
     let faults: Vec<&Fault> = results.iter().flat_map(|(_, faults)| faults.iter().flatten()).collect();
 
     let is_after_weekend = |fault: &&Fault| {

@@ -94,7 +94,10 @@ fn due(record: &CaRecord, now: SystemTime) -> Result<Option<Due>, CaError> {
     if is_secondary || is_issued(record) || record.root_differs(&settings) || is_near_its_end {
         return Ok(Some(Due::Root));
     }
-    Ok(is_intermediate_due(record, now)?.then_some(Due::Intermediate))
+
+    // The clock was set back after a rotation. A secondary waits instead, because the primary's clock dates its next one.
+    let is_premature = root.not_before <= now && certificate_facts(&record.intermediate_pem)?.not_before > now;
+    Ok((is_premature || is_intermediate_due(record, now)?).then_some(Due::Intermediate))
 }
 
 fn is_intermediate_due(record: &CaRecord, now: SystemTime) -> Result<bool, CaError> {
