@@ -8,18 +8,17 @@ use crate::manifests::{API, Workload};
 use crate::{Fixture, plugin, seconds};
 
 const PODS: usize = 5000;
-const RESIDENT_MIB_MAX: u64 = 150;
+const PRIVATE_MIB_MAX: u64 = 150;
 /// With these, a stored pod has about 20 kB, as real ones do.
 const VARIABLES: usize = 60;
 
 /// Posts the pod in the file `$0` for `$1` times, on one connection.
 const CREATE: &str = r#"kubectl proxy --port=18001 >/dev/null & trap "kill $!" EXIT
-curl -sSf --retry 10 --retry-connrefused -H 'Content-Type: application/json' -d "@$0" \
+curl -sSf --fail-early --retry 10 --retry-connrefused -H 'Content-Type: application/json' -d "@$0" \
     "http://127.0.0.1:18001/api/v1/namespaces/$2/pods?fieldManager=client-[1-$1]" >/dev/null"#;
-/// Runs `doctor` from the directory `$0`, and prints its report and then its peak resident size.
+/// Runs `doctor` from the directory `$0`, and prints its report and samples of its private memory (decision 0029).
 const MEASURE: &str = r#""$0/kubectl-lictor" doctor &
-while peak=$(grep VmHWM "/proc/$!/status"); do last=$peak; sleep 0.02; done
-echo "$last""#;
+while grep -s RssAnon "/proc/$!/status"; do sleep 0.02; done"#;
 
 pub(super) fn doctor_stays_small(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
@@ -27,14 +26,18 @@ pub(super) fn doctor_stays_small(fixture: &Fixture) -> Outcome {
     harness.run(seconds(900), &["sh", "-c", CREATE, &file, &PODS.to_string(), NAMESPACE])?;
 
     let output = harness.run(seconds(300), &["sh", "-c", MEASURE, &plugin::install(harness)?])?;
-    if !output.contains(&PODS.to_string()) && !output.contains(&format!("{} more", PODS - 5)) {
-        return Err(format!("doctor has not counted {PODS} pods:\n{output}"));
+    let (samples, report): (Vec<_>, Vec<_>) = output.lines().partition(|line| line.starts_with("RssAnon:"));
+
+    // It names the pods that are over two minutes old as stuck, and otherwise counts them.
+    let report = report.join("\n");
+    if !report.contains("shop/large-") && !report.contains(&format!("{PODS} pods")) {
+        return Err(format!("doctor has not examined the pods:\n{report}"));
     }
 
-    let kibibytes = output.rsplit("VmHWM:").next().and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    let mebibytes = kibibytes.ok_or_else(|| format!("no resident size in:\n{output}"))? / 1024;
-    harness.log(&format!("summary: doctor has a peak resident size of {mebibytes} MiB at {PODS} meshed pods"));
-    if mebibytes < RESIDENT_MIB_MAX { Ok(()) } else { Err(format!("doctor needs {mebibytes} MiB")) }
+    let kibibytes = samples.iter().filter_map(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
+    let mebibytes = kibibytes.max().ok_or("there is no sample of doctor's memory")? / 1024;
+    harness.log(&format!("summary: doctor has up to {mebibytes} MiB of private memory at {PODS} meshed pods"));
+    if mebibytes < PRIVATE_MIB_MAX { Ok(()) } else { Err(format!("doctor needs {mebibytes} MiB")) }
 }
 
 /// A pod that gets a sidecar, and that no scheduler places.
