@@ -2,7 +2,7 @@
 //!
 //! This is the only protocol that needs no client certificate. The server sends its trust domain, the client sends a
 //! credential and a CSR, and the server returns an ACL token for the requested identity, the certificate and the CA
-//! roots. The credential is a Kubernetes ServiceAccount token, a join token's secret, or that of a [`returning`] agent.
+//! roots. The credential is a Kubernetes ServiceAccount token, a join token's secret, or that of a returning agent.
 //!
 //! Invariants
 //! - A login gets a node name only if the name is free, already its own, or granted by its credential. It never gets a
