@@ -72,7 +72,7 @@ async fn read(mut body: Body, limit: usize, hint: &str) -> Result<Bytes, ApiErro
 }
 
 /// Reads and discards the rest of a body.
-async fn drain(body: Body) {
+pub(crate) async fn drain(body: Body) {
     let mut rest = Limited::new(body, DRAIN_BYTES);
     let all = async { while let Some(Ok(_)) = rest.frame().await {} };
     // A client that sends more, or sends slowly, is disconnected.

@@ -11,6 +11,7 @@
 pub(crate) mod read_ahead;
 pub(crate) mod timeouts;
 pub(crate) mod unix;
+mod unread_body;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -43,6 +44,7 @@ use tower::ServiceExt;
 
 use read_ahead::ReadAhead;
 use timeouts::{IDLE_LIMIT, Timeouts, WriteTimeout};
+use unread_body::DrainOnDrop;
 
 /// Read buffer size as a multiple of the header limit, so that oversized headers can get a proper error.
 const HEADS_BUFFERED: usize = 2;
@@ -270,7 +272,10 @@ pub(crate) async fn connection(stream: Stream, client: Client, handler: Answers,
     let timeouts = Timeouts::default();
     let stream = TokioIo::new(timeouts.with(stream));
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let mut request = request.map(Body::new);
+        let mut request = match request.version() {
+            http::Version::HTTP_2 => request.map(|body| DrainOnDrop::wrap(body, tasks)),
+            _ => request.map(Body::new),
+        };
         request.extensions_mut().insert(ClientAddress(address));
         source.clone().works(handler.answer(request)).map(Ok::<_, Infallible>)
     });
