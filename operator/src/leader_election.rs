@@ -100,8 +100,9 @@ impl Tenure {
     }
 
     async fn begun(&self) {
+        let is_running = |deadline: &Option<Instant>| deadline.is_some_and(|deadline| deadline > Instant::now());
         // Cannot fail: `self` owns the sender.
-        let _ = self.deadline.subscribe().wait_for(|deadline| deadline.is_some_and(|it| it > Instant::now())).await;
+        let _ = self.deadline.subscribe().wait_for(is_running).await;
     }
 
     async fn expired(&self) {

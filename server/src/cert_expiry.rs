@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(warnings(at(373)), 0, "14 days are no mark in a life of 20");
         assert_eq!(warnings(at(380)), 0, "nor are 7, which are more than a third");
         assert_eq!(warnings(at(385)), 1);
-        let gauge = expiries.gauge("agent.tls.cert.expiry", RPC, at(387)).map(|it| (it.name, it.value));
+        let gauge = expiries.gauge("agent.tls.cert.expiry", RPC, at(387)).map(|gauge| (gauge.name, gauge.value));
         assert_eq!(gauge, Some(("agent.tls.cert.expiry", -86_400.0)));
     }
 

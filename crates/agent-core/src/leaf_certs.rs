@@ -35,6 +35,14 @@ pub struct Leaf {
     pub renew_at: Timestamp,
 }
 
+impl Leaf {
+    /// Whether the clock has been set back to before the certificate's validity. A clock that was already behind the
+    /// servers' does not count, because a new certificate would be no better.
+    fn is_premature(&self, now: Timestamp) -> bool {
+        now < self.made_at && now < self.certificate.valid_after
+    }
+}
+
 /// One cache entry. It is locked during renewal, so concurrent readers cause a single signing request.
 pub(crate) type Slot = Arc<tokio::sync::Mutex<Option<Arc<Leaf>>>>;
 
@@ -119,6 +127,7 @@ pub async fn current(
     if let Some(leaf) = &*held
         && leaf.root_id == roots.active_root_id
         && now < leaf.renew_at
+        && !leaf.is_premature(now)
     {
         return Ok(Current { leaf: leaf.clone(), kept: true, roots_index });
     }

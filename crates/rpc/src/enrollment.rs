@@ -419,11 +419,15 @@ impl Session {
         forwarder: Option<&Forwarder>,
         credential: &(impl Fn() -> Credential + Sync),
     ) -> Due {
-        let moment = renewal_moment(chain.not_before(), chain.not_after(), self.clock.now(), self.rng.next_u64());
+        let obtained = self.clock.now();
+        let moment = renewal_moment(chain.not_before(), chain.not_after(), obtained, self.rng.next_u64());
 
         loop {
-            let left = moment.duration_since(self.clock.now()).unwrap_or_default();
-            if left.is_zero() {
+            let now = self.clock.now();
+            let left = moment.duration_since(now).unwrap_or_default();
+            // A clock that was behind from the start has not been set back, and a new certificate would be no better.
+            let is_set_back = now < obtained.min(chain.not_before());
+            if left.is_zero() || is_set_back {
                 return Due::Renewal;
             }
             tokio::time::sleep(left.min(CLOCK_STEP)).await;

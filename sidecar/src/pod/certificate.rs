@@ -189,12 +189,18 @@ impl Leaf {
     async fn until_renewal(&mut self, active: &mut Credential, root: &str) {
         let chain = active.chain();
         let jitter = self.watcher.rng.next_u64();
-        let mut moment = renewal_moment(chain.not_before(), chain.not_after(), self.clock.now(), jitter);
+        let not_before = chain.not_before();
+        let mut moment = renewal_moment(not_before, chain.not_after(), self.clock.now(), jitter);
 
         loop {
             let now = self.clock.now();
             let left = moment.duration_since(now).unwrap_or_default();
             if left.is_zero() {
+                return;
+            }
+            // A credential is valid when it is obtained, so the clock has been set back since.
+            if now < not_before {
+                tracing::warn!(service = %self.service, "the leaf certificate is not valid yet; replacing it");
                 return;
             }
 
@@ -287,6 +293,8 @@ pub(crate) fn shown(moment: SystemTime) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use lictor_identity::Credentials;
     use lictor_runtime::Tasks;
     use lictor_runtime::clock::SimulatedClock;
@@ -359,6 +367,28 @@ mod tests {
             next(&mut credentials, LIMIT).await;
             assert_eq!(servers.operations().len(), signed);
         }
+        assert!(tasks.stop(LIMIT).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leaf_from_before_the_clock_was_set_back_is_renewed() {
+        struct SetBack(Arc<dyn Clock>, AtomicBool);
+        impl Clock for SetBack {
+            fn now(&self) -> SystemTime {
+                self.0.now() - Duration::from_secs(if self.1.load(Ordering::Relaxed) { 86_400 } else { 0 })
+            }
+        }
+        let (servers, tasks) = (Servers::new(), Tasks::new());
+        let clock = Arc::new(SetBack(servers.clock(), AtomicBool::new(false)));
+        let mut credentials = spawn_renewal_with(clock.clone(), &servers, &tasks);
+        next(&mut credentials, LIMIT).await;
+
+        clock.1.store(true, Ordering::Relaxed);
+        let replaced = tokio::time::timeout(CLOCK_STEP * 2, credentials.changed()).await;
+
+        // The servers' clock is unchanged, so their certificates are rejected, and the requests back off.
+        assert!(replaced.is_err());
+        assert!((2..40).contains(&servers.operations().len()), "{} requests", servers.operations().len());
         assert!(tasks.stop(LIMIT).await);
     }
 
