@@ -16,8 +16,16 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 RUN readelf --program-headers /rootfs/lictor > /tmp/headers && ! grep INTERP /tmp/headers
 RUN mkdir -p /rootfs/etc/ssl/certs \
     && cat /usr/share/ca-certificates/mozilla/*.crt > /rootfs/etc/ssl/certs/ca-certificates.crt
+# What users of Consul's image rely on. A new volume takes its owner from the directory that it covers.
+RUN mkdir -p /rootfs/bin /rootfs/consul/config /rootfs/consul/data \
+    && chown 65532:65532 /rootfs/consul/config /rootfs/consul/data \
+    && mkdir -m 1777 /rootfs/tmp \
+    && ln -s /lictor /rootfs/bin/consul \
+    && ln -s /lictor /rootfs/bin/lictor
 
 FROM scratch
 COPY --from=build /rootfs/ /
 USER 65532
+EXPOSE 8300 8301 8301/udp 8302 8302/udp 8500 8600 8600/udp
 ENTRYPOINT ["/lictor"]
+CMD ["agent", "-dev", "-client", "0.0.0.0"]

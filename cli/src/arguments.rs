@@ -44,6 +44,10 @@ pub(crate) enum Parsed {
 
 /// Parses the arguments, starting with the binary's name.
 pub(crate) fn parse(mut arguments: Vec<OsString>) -> Parsed {
+    // The entrypoint of Consul's image also takes a command that begins with the program's name.
+    if arguments.get(1).is_some_and(|first| first == "consul") {
+        arguments.remove(0);
+    }
     // `consul -help kv` prints the help of `consul kv`. The entrypoint of Consul's image uses this to detect commands.
     if matches!(arguments.get(1).and_then(|first| first.to_str()), Some("-h" | "-help" | "--help")) {
         arguments[1..].rotate_left(1);

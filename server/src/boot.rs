@@ -33,6 +33,7 @@ use lictor_types::rpc::ServerAddress;
 use tokio::sync::watch;
 
 use crate::cert_expiry::{self, Expiries, ServerCaLife};
+use crate::consul_data;
 use crate::core::{Core, CoreDeps, CoreSettings};
 use crate::datacenter::ServerSettings;
 use crate::leader::Founding;
@@ -214,6 +215,10 @@ pub fn run_server_through(
 /// Starts a client agent. A trial agent falls back to the current user's shared loopback credentials.
 async fn start_client(config: Config, deps: ServerDeps) -> Result<ClientAgent, StartError> {
     let ServerDeps { clock, rng, resolver, state_base } = deps;
+    if let Some(data_dir) = &config.data_dir {
+        consul_data::warn_if_present(data_dir);
+    }
+
     let (roots, identity) = client::configured_identity(&config, &*clock)?;
     let shared = if config.is_trial() && (roots.is_none() || identity.is_none()) {
         Some(material::loopback(&config, state_base.as_deref(), clock.now(), &*rng)?)
@@ -322,6 +327,10 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     let material = ServerMaterial::load(&config, state_base.as_deref(), clock.now(), &*rng)?;
     let (fs, data) = data_location(&config);
     let directory = Arc::new(DataDirectory::open_as(Arc::clone(&fs), &data.join("raft"), server_id(&config)?, &*rng)?);
+    if let Some(data_dir) = &config.data_dir {
+        consul_data::warn_if_present(data_dir);
+        consul_data::publish_server_id(data_dir, &directory.server_id().to_string());
+    }
     recover::at_the_start(&directory, &*fs, &data, &*clock, &*rng)?;
     let trust = Arc::new(RpcTrust::new(material.roots, &config.datacenter, config.dns.domain.trim_end_matches('.'))?);
     let expiries = Expiries::default();

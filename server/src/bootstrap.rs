@@ -2,10 +2,10 @@
 //!
 //! The server probes every server behind its join addresses, plus the servers known to gossip, so one address is
 //! enough. If any of them belongs to a cluster, it joins that cluster as a learner; of several clusters, the one with
-//! the most servers among them. Otherwise the server with the smallest id initializes the cluster, once, when exactly
-//! `bootstrap_expect` servers (itself included) report the same set and every server known to gossip responds. A server
-//! without `bootstrap_expect` never bootstraps and is not counted. A server that has a log skips all this and resumes
-//! from it.
+//! the most servers among them. Otherwise one of the founders initializes the cluster, once, when all of them report
+//! the same set and every server known to gossip responds. A server that has a log skips all this and resumes from it.
+
+mod founders;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lictor_agent_core::serf::PoolKind;
 use lictor_types::rpc::{Credential, Operation, Probe, Report, Request, RequestBody, Response, ServerAddress};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -21,6 +22,7 @@ use crate::datacenter::ServerDatacenter;
 use crate::raft::InitializeError;
 use crate::raft_address;
 use crate::rejoin::{operate, server_address};
+use founders::{Servers, may_count};
 
 /// Interval between probe rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,6 +30,9 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 /// How long a join address may fail before a warning is logged. Servers do not all start at the same time.
 const SILENT_FOR: Duration = Duration::from_secs(3);
+/// How long the same servers must have responded before a bootstrap, while others may exist. Servers that start together
+/// would otherwise form two clusters.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Interval between repeated warnings about the same failure.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// Rounds without a cluster between log lines that say what the server is waiting for.
@@ -95,22 +100,41 @@ pub async fn find_cluster(
 ) {
     let mut round = 0u32;
     let (mut warnings, mut join_warnings) = (WarningThrottle::default(), WarningThrottle::default());
+    let mut responders = Vec::new();
+    let mut changed_at = Instant::now();
+
     // A server whose log lists only other servers has left. `rejoin` takes it back, and only to its own cluster.
     while datacenter.cluster.servers().is_empty() {
         let own = probe.borrow().clone();
-        let others = datacenter.members.servers().into_iter().filter(|it| it.id != own.server.id);
-        let gossiped: Vec<String> = others.filter_map(|it| server_address(&it)).collect();
+        let others = datacenter.members.servers().into_iter().filter(|member| member.id != own.server.id);
+        let gossiped: Vec<String> = others.filter_map(|member| server_address(&member)).collect();
         let mut addresses: BTreeSet<String> = datacenter.peers.all_behind(&join).await.into_iter().collect();
         addresses.extend(gossiped.iter().cloned());
         let probes = probe_all(&datacenter, &addresses, &mut warnings).await;
-        let found = founders(&own.server, &probes);
+
+        let servers = Servers::new(&own, &probes);
+        if servers.ids() != responders {
+            responders = servers.ids();
+            changed_at = Instant::now();
+            introduce(&datacenter, &own, &probes).await;
+        }
+
+        let may_have_others = probes.len() < addresses.len() || servers.has_bystander();
+        let is_settling = may_have_others && changed_at.elapsed() < SETTLE_TIME;
+        let mut found = servers.founders();
+        // Reporting no others also holds back an initializer that has nothing to wait for itself.
+        if is_settling {
+            found.retain(|server| server.id == own.server.id && may_count(&own));
+        }
         probe.send_modify(|probe| probe.found.clone_from(&found));
-        match decide(&own.server, &found, &probes, expect, &gossiped) {
+
+        match decide(&own, &probes, &gossiped) {
             Step::Join(address) => {
                 if let Some(address) = follower_of_the_majority(&datacenter, &address, &probes).await {
-                    request_join(&datacenter, &address, own.server, &mut join_warnings).await;
+                    request_join(&datacenter, &address, own.server.clone(), &mut join_warnings).await;
                 }
             }
+            Step::Initialize(_) if is_settling => {}
             Step::Initialize(servers) => {
                 tracing::info!(servers = servers.len(), "bootstrapping a new cluster");
                 match initialize(&datacenter, &servers).await {
@@ -122,14 +146,34 @@ pub async fn find_cluster(
             }
             Step::Wait => {}
         }
+
         round += 1;
         if round.is_multiple_of(ROUNDS_PER_LOG) {
-            let names: Vec<&str> = found.iter().map(|it| it.name.as_str()).collect();
-            tracing::info!(?names, expect, "{}", awaited(expect, found.len(), &probes, &gossiped));
+            let names: Vec<&str> = found.iter().map(|server| server.name.as_str()).collect();
+            tracing::info!(?names, expect, "{}", awaited(&own, &probes, &gossiped));
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     probe.send_modify(|probe| probe.initialized = true);
+}
+
+/// Joins the gossip pool of the responding servers that are not in this one's. They learn of this server only from
+/// gossip, and `retry_join` may be in a long backoff.
+async fn introduce(datacenter: &ServerDatacenter, own: &Probe, probes: &[(String, Probe)]) {
+    let members = datacenter.members.servers();
+    let is_stranger = |probe: &Probe| {
+        !probe.initialized
+            && probe.server.id != own.server.id
+            && members.iter().all(|member| member.id != probe.server.id)
+    };
+    let strangers = probes.iter().filter(|(_, probe)| is_stranger(probe));
+    let hosts = Vec::from_iter(strangers.filter_map(|(address, _)| Some(address.rsplit_once(':')?.0.to_owned())));
+    if hosts.is_empty() {
+        return;
+    }
+
+    // A failure is left to `retry_join`, which reports it.
+    let _ = tokio::time::timeout(PROBE_LIMIT, datacenter.pools.join(PoolKind::Lan, &hosts)).await;
 }
 
 /// Of the servers with the cluster ID of `first`, one that has the leader that most of them have. A server that runs from
@@ -164,28 +208,24 @@ fn choose_by_leader(leaders: &[(String, Option<String>)]) -> Option<&String> {
 }
 
 /// Describes what a server without a cluster is waiting for. `gossiped` holds the addresses of live servers.
-fn awaited(expect: u32, found: usize, probes: &[(String, Probe)], gossiped: &[String]) -> &'static str {
-    let expects_others = |it: &Probe| it.bootstrap_expect > 0 && it.bootstrap_expect != expect;
-    match expect {
+fn awaited(own: &Probe, probes: &[(String, Probe)], gossiped: &[String]) -> &'static str {
+    let servers = Servers::new(own, probes);
+
+    match servers.reached_expectation() {
         _ if clusters(probes).len() > 1 => {
             "cannot join: the servers belong to different clusters, of which none has the most; stop the servers of \
              the wrong one, or remove them from retry_join"
         }
-        0 => {
-            "waiting for a cluster to join: list its servers in retry_join, or bootstrap a new one with \
-             bootstrap_expect"
-        }
-        _ if probes.iter().any(|(_, it)| expects_others(it)) => {
-            "cannot bootstrap: the servers have different values of bootstrap_expect; set the same value on all"
-        }
-        // Twice the expected number, partitioned in two, would bootstrap two clusters.
-        _ if found > expect as usize => {
-            "cannot bootstrap: found more servers than bootstrap_expect; set it to the number of servers, or start \
-             the extra servers later"
-        }
-        _ if found == expect as usize && !all_responded(gossiped, probes) => {
+        Some(_) if !all_responded(gossiped, probes) => {
             "cannot bootstrap: a server known to gossip does not respond; restart it or, if it is a Consul server, \
              stop it"
+        }
+        None if servers.have_different_expectations() => {
+            "cannot bootstrap: the servers have different values of bootstrap_expect; set the same value on all"
+        }
+        _ if own.bootstrap_expect == 0 => {
+            "waiting for a cluster to join: list its servers in retry_join, or bootstrap a new one with \
+             bootstrap_expect"
         }
         _ => "waiting for the other servers before bootstrapping",
     }
@@ -211,14 +251,6 @@ fn all_responded(gossiped: &[String], probes: &[(String, Probe)]) -> bool {
     gossiped.iter().all(|address| probes.iter().any(|(responder, _)| responder == address))
 }
 
-/// The servers that may bootstrap, sorted by id: this one and all that responded, except those that only join.
-fn founders(own: &ServerAddress, probes: &[(String, Probe)]) -> Vec<ServerAddress> {
-    let mut founders = BTreeMap::from([(own.id.clone(), own.clone())]);
-    let others = probes.iter().filter(|(_, it)| it.bootstrap_expect > 0);
-    founders.extend(others.map(|(_, it)| (it.server.id.clone(), it.server.clone())));
-    founders.into_values().collect()
-}
-
 async fn initialize(datacenter: &ServerDatacenter, servers: &[ServerAddress]) -> Result<(), String> {
     let members = servers.iter().map(raft_address::raft_server).collect::<Result<BTreeMap<_, _>, _>>();
     let members = members.map_err(|error| error.to_string())?;
@@ -231,14 +263,8 @@ async fn initialize(datacenter: &ServerDatacenter, servers: &[ServerAddress]) ->
 
 /// `gossiped` holds the addresses of live servers. One that does not respond may belong to a cluster, so it blocks
 /// bootstrap.
-fn decide(
-    own: &ServerAddress,
-    found: &[ServerAddress],
-    probes: &[(String, Probe)],
-    expect: u32,
-    gossiped: &[String],
-) -> Step {
-    let others: Vec<(String, Probe)> = probes.iter().filter(|(_, probe)| probe.server.id != own.id).cloned().collect();
+fn decide(own: &Probe, probes: &[(String, Probe)], gossiped: &[String]) -> Step {
+    let others = Vec::from_iter(probes.iter().filter(|(_, probe)| probe.server.id != own.server.id).cloned());
     match clusters(&others).as_slice() {
         [] => {}
         // Either could be that of an emptied server which has bootstrapped again.
@@ -246,13 +272,9 @@ fn decide(
         [largest, ..] => return Step::Join(largest[0].clone()),
     }
 
-    let all_agree = probes
-        .iter()
-        .filter(|(_, it)| it.server.id != own.id && it.bootstrap_expect > 0)
-        .all(|(_, it)| it.found == found && it.bootstrap_expect == expect);
-    let smallest = found.iter().map(|it| &it.id).min() == Some(&own.id);
-    if expect > 0 && found.len() == expect as usize && all_agree && all_responded(gossiped, probes) && smallest {
-        return Step::Initialize(found.to_vec());
+    let servers = Servers::new(own, probes);
+    if servers.should_initialize() && all_responded(gossiped, probes) {
+        return Step::Initialize(servers.founders());
     }
     Step::Wait
 }
@@ -327,12 +349,16 @@ mod tests {
         ["a", "b", "c"].map(server).to_vec()
     }
 
+    fn own(id: &str) -> Probe {
+        probe(id, &[id], false).1
+    }
+
     #[test]
     fn smallest_id_bootstraps_when_all_report_the_same_set() {
         let probes = [probe("b", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
-        assert_eq!(decide(&server("a"), &three(), &probes, 3, &[]), Step::Initialize(three()));
+        assert_eq!(decide(&own("a"), &probes, &[]), Step::Initialize(three()));
         let probes = [probe("a", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
-        assert_eq!(decide(&server("b"), &three(), &probes, 3, &[]), Step::Wait);
+        assert_eq!(decide(&own("b"), &probes, &[]), Step::Wait);
     }
 
     #[test]
@@ -349,48 +375,31 @@ mod tests {
 
     #[test]
     fn waiting_server_reports_what_it_needs() {
-        let alone = awaited(0, 1, &[], &[]);
+        let expecting = |bootstrap_expect| Probe { bootstrap_expect, ..own("a") };
+        let alone = awaited(&expecting(0), &[], &[]);
         assert!(alone.contains("retry_join") && alone.contains("bootstrap_expect"));
-        let probes = [probe("b", &["a", "b"], false)];
-        assert!(awaited(3, 2, &probes, &[]).contains("other servers"));
-        assert!(awaited(3, 4, &probes, &[]).contains("more servers than bootstrap_expect"));
-        assert!(awaited(5, 2, &probes, &[]).contains("different values of bootstrap_expect"));
+        let probes = [probe("b", &["a", "b"], false), probe("c", &["a", "b"], false)];
+        assert!(awaited(&expecting(3), &probes[..1], &[]).contains("other servers"));
+        assert!(awaited(&expecting(5), &probes, &[]).contains("different values of bootstrap_expect"));
         let gossiped = ["b:8300", "consul:8300"].map(str::to_owned);
-        assert!(awaited(3, 3, &probes, &gossiped).contains("a Consul server"));
+        assert!(awaited(&expecting(3), &probes, &gossiped).contains("a Consul server"));
     }
 
     #[test]
     fn no_bootstrap_while_sets_differ_or_are_incomplete() {
         let probes = [probe("b", &["a", "b"], false), probe("c", &["a", "b", "c"], false)];
-        assert_eq!(decide(&server("a"), &three(), &probes, 3, &[]), Step::Wait);
+        assert_eq!(decide(&own("a"), &probes, &[]), Step::Wait);
         let probes = [probe("b", &["a", "b"], false)];
-        assert_eq!(decide(&server("a"), &three()[..2], &probes, 3, &[]), Step::Wait);
-    }
-
-    #[test]
-    fn no_bootstrap_with_more_servers_than_expected() {
-        let all = ["a", "b", "c", "d"];
-        let probes = ["b", "c", "d"].map(|id| probe(id, &all, false));
-        let found = founders(&server("a"), &probes);
-        assert_eq!(decide(&server("a"), &found, &probes, 3, &[]), Step::Wait);
+        assert_eq!(decide(&own("a"), &probes, &[]), Step::Wait);
     }
 
     #[test]
     fn no_bootstrap_while_gossiped_server_is_unresponsive() {
         let probes = [probe("b", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
         let mut gossiped = vec!["b:8300".to_owned(), "c:8300".to_owned()];
-        assert_eq!(decide(&server("a"), &three(), &probes, 3, &gossiped), Step::Initialize(three()));
+        assert_eq!(decide(&own("a"), &probes, &gossiped), Step::Initialize(three()));
         gossiped.push("d:8300".into());
-        assert_eq!(decide(&server("a"), &three(), &probes, 3, &gossiped), Step::Wait);
-    }
-
-    #[test]
-    fn join_only_server_is_not_counted() {
-        let mut joins = probe("0", &["0", "a", "b", "c"], false);
-        joins.1.bootstrap_expect = 0;
-        let probes = [joins, probe("b", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
-        let found = founders(&server("a"), &probes);
-        assert_eq!(decide(&server("a"), &found, &probes, 3, &[]), Step::Initialize(three()));
+        assert_eq!(decide(&own("a"), &probes, &gossiped), Step::Wait);
     }
 
     #[tokio::test(start_paused = true)]
@@ -414,14 +423,14 @@ mod tests {
         };
         let probes = [of_cluster("a", "emptied"), of_cluster("b", "old"), of_cluster("c", "old")];
 
-        assert_eq!(decide(&server("d"), &[server("d")], &probes, 1, &[]), Step::Join("b:8300".into()));
-        assert_eq!(decide(&server("d"), &[server("d")], &probes[..2], 1, &[]), Step::Wait);
-        assert!(awaited(1, 1, &probes[..2], &[]).contains("different clusters"));
+        assert_eq!(decide(&own("d"), &probes, &[]), Step::Join("b:8300".into()));
+        assert_eq!(decide(&own("d"), &probes[..2], &[]), Step::Wait);
+        assert!(awaited(&own("d"), &probes[..2], &[]).contains("different clusters"));
     }
 
     #[test]
     fn existing_cluster_is_joined_not_bootstrapped() {
         let probes = [probe("b", &["a", "b", "c"], true), probe("c", &["a", "b", "c"], false)];
-        assert_eq!(decide(&server("a"), &three(), &probes, 3, &[]), Step::Join("b:8300".into()));
+        assert_eq!(decide(&own("a"), &probes, &[]), Step::Join("b:8300".into()));
     }
 }

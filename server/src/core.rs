@@ -47,7 +47,7 @@ pub struct CoreSettings {
     pub own: ServerAddress,
     /// Its member record.
     pub member: Member,
-    /// The number of servers that bootstrap a cluster; 0 to only join.
+    /// The number of servers that bootstrap a cluster; 0 to leave that to the others.
     pub bootstrap_expect: u32,
     /// `host:port` of the servers to probe for a cluster.
     pub join: Vec<String>,
@@ -129,11 +129,12 @@ impl Core {
                 roles: server_metrics.roles.clone(),
             };
             let consensus = Consensus::start(settings.raft, raft_deps).await?;
+            let is_counted = settings.bootstrap_expect > 0 || !options.only_joins;
             let (probe, probe_seen) = watch::channel(Probe {
                 server: settings.own.clone(),
                 cluster_id: None,
                 bootstrap_expect: settings.bootstrap_expect,
-                found: vec![settings.own.clone()],
+                found: if is_counted { vec![settings.own.clone()] } else { Vec::new() },
                 initialized: consensus.is_initialized().await,
             });
             let fatal = watch::Sender::new(None);

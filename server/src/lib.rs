@@ -24,6 +24,7 @@ mod cert_expiry;
 mod claims;
 mod cluster;
 mod compat;
+mod consul_data;
 pub mod core;
 pub mod datacenter;
 mod epoch;

@@ -1,6 +1,7 @@
 //! Loads a server's certificates and keys from the configured files or, on loopback, from the current user's shared
 //! state.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -29,7 +30,7 @@ pub enum MaterialError {
     /// A server generates its own certificates only on loopback.
     #[error(
         "a server of {datacenter} on {bind} needs a certificate of the server CA and a seal key: create them with \
-         `lictor init`, or start with -insecure"
+         `lictor init`"
     )]
     Missing {
         /// The address it would listen on.
@@ -40,6 +41,18 @@ pub enum MaterialError {
     /// There is no directory for the shared loopback state.
     #[error("set HOME or XDG_STATE_HOME to an absolute path: agents on loopback keep their shared certificates there")]
     NoStateDirectory,
+}
+
+impl MaterialError {
+    /// Whether the user has no directory in which to store the shared material.
+    fn is_unwritable(&self) -> bool {
+        match self {
+            Self::Loopback(LoopbackError::Path { source, .. }) => {
+                matches!(source.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
+            }
+            other => matches!(other, Self::NoStateDirectory),
+        }
+    }
 }
 
 /// A server's certificates and keys.
@@ -118,8 +131,16 @@ pub fn loopback(
     if config.insecure {
         return Ok(well_known::material(&config.datacenter, domain, now)?);
     }
-    let base = state_base.ok_or(MaterialError::NoStateDirectory)?;
-    Ok(LoopbackMaterial::open(base, &config.datacenter, domain, now, rng)?)
+
+    let base = state_base.ok_or(MaterialError::NoStateDirectory);
+    match base.and_then(|base| Ok(LoopbackMaterial::open(base, &config.datacenter, domain, now, rng)?)) {
+        // A container's user often has no home. `-dev` stores nothing that would need the same keys again.
+        Err(error) if config.dev && config.server && error.is_unwritable() => {
+            tracing::info!(%error, "-dev keeps its certificates in memory, so no other agent can join it");
+            Ok(LoopbackMaterial::in_memory(&config.datacenter, domain, now, rng)?)
+        }
+        result => result,
+    }
 }
 
 /// Returns the CA, certificate and key files, or `None` if no certificate is configured.

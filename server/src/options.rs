@@ -18,6 +18,8 @@ pub(crate) struct ServerOptions {
     pub(crate) is_mesh_disabled: bool,
     /// `enable_wan_relay = false`.
     pub(crate) is_wan_relay_disabled: bool,
+    /// Without a `bootstrap_expect` of its own, the server does not count toward that of another either.
+    pub(crate) only_joins: bool,
     /// The memory that the server may use, if it is known. The default limit on watches follows from it.
     pub(crate) memory_bytes: Option<u64>,
     /// Where the audit log stores how far it has written. `None` without a data directory.
@@ -32,11 +34,16 @@ pub(crate) struct ServerOptions {
 
 impl ServerOptions {
     pub(crate) fn of(config: &Config) -> Self {
+        let was_damaged = config.data_dir.as_deref().is_some_and(crate::quarantine::was_damaged);
+        // The operator withholds a bootstrap by `bootstrap_expect = 0` (decision 0064).
+        let is_on_kubernetes = config.kubernetes_login_file.is_some();
+
         Self {
             initial_tokens: config.initial_tokens.clone(),
             mesh_cluster_id: config.mesh_cluster_id.clone(),
             is_mesh_disabled: !config.mesh_enabled,
             is_wan_relay_disabled: !config.wan_relay_enabled,
+            only_joins: config.read_replica || was_damaged || is_on_kubernetes,
             memory_bytes: None,
             audit_position_file: config.data_dir.as_ref().map(|data| data.join(crate::audit_log::POSITION_FILE)),
             extensions: Arc::default(),

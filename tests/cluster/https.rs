@@ -48,6 +48,23 @@ async fn https_requires_client_certificate() {
     let none = checked_output(&run(root, &["members", &server, &ca_flag], &[]), false);
     assert!(none.to_ascii_lowercase().contains("certificate"), "{none}");
 
+    // Without extensions, `openssl x509 -req` makes a certificate of version 1.
+    let issue = "openssl req -newkey rsa:2048 -nodes -subj /CN=cli -keyout old.key -out old.csr && openssl x509 -req \
+                 -in old.csr -CA consul-agent-ca.pem -CAkey consul-agent-ca-key.pem -CAcreateserial -out old.pem";
+    let members_with = |options: &str| {
+        let issued = Command::new("bash").current_dir(root).args(["-c", &format!("{issue} {options}")]).output();
+        checked_output(&issued.expect("bash runs"), true);
+        run(root, &["members", &server, &ca_flag, "-client-cert=old.pem", "-client-key=old.key"], &[])
+    };
+    checked_output(&members_with(""), false);
+    let options = eventually("the cause in the log", START_LIMIT, async || {
+        let log = agent.log();
+        let advice =
+            log.split_once("X.509 version 1").and_then(|(_, rest)| rest.split_once(" add ")?.1.split_once(" to "));
+        advice.map(|(options, _)| options.to_owned()).ok_or_else(|| agent.log_tail())
+    });
+    checked_output(&members_with(&options.await), true);
+
     // The same through environment variables, with a CA directory.
     std::fs::create_dir(root.join("authorities")).expect("a directory");
     std::fs::copy(&ca, root.join("authorities/ca.pem")).expect("a copy");

@@ -95,7 +95,7 @@ fn run_cli(agent: &Agent, arguments: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_listing_is_streamed_from_one_state() {
     let cluster = TestCluster::start(1).await;
-    let count = sized(60, 280);
+    let count = sized(60, 420);
     for number in 0..count {
         succeed(&cluster.servers[0], &format!("PUT /v1/kv/tree/{number:03}"), &"v".repeat(500_000)).await;
     }
@@ -118,6 +118,10 @@ async fn large_listing_is_streamed_from_one_state() {
         let expected = (0..count).map(|number| format!("tree/{number:03}")).chain(["tree/last".into()]);
         assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry["Key"].clone())), Vec::from_iter(expected));
     }
+
+    // In a full run, this exceeds the size of a response that the CLI holds in memory.
+    let exported: Vec<Value> = serde_json::from_str(&run_cli(&cluster.client, &["kv", "export", "tree"])).expect("JSON");
+    assert_eq!(exported.len(), count);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -161,9 +165,8 @@ async fn every_watcher_at_a_client_agent_is_served() {
         let change = async {
             eventually("all watches have reached the server", START_LIMIT, async || {
                 let metrics = succeed(server, "GET /v1/agent/metrics?format=prometheus", "").await;
-                let watches =
-                    metrics.lines().find_map(|line| line.strip_prefix("consul_rpc_watches ")?.parse::<u64>().ok());
-                holds(watches >= Some(watchers)).await
+                let gauge = |name| metrics.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+                holds(gauge("consul_rpc_watches ").min(gauge("consul_rpc_queries_blocking ")) >= Some(watchers)).await
             })
             .await;
             succeed(server, "PUT /v1/kv/tree/change", &watchers.to_string()).await;

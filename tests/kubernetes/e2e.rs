@@ -17,6 +17,7 @@ mod capture;
 mod catalog_sync;
 mod classic_gateways;
 mod conformance;
+mod containers;
 mod defaults;
 mod faults;
 mod federation;
@@ -645,6 +646,13 @@ fn flagger() {
         phase("guide", 600, flagger::promotes_a_good_version_and_rolls_back_a_bad_one),
     ];
     suite::run("flagger", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn containers() {
+    let phases = [IMAGES, NODE, phase("page", 900, containers::page_and_usual_commands_work)];
+    suite::run("containers", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }
 
 #[test]

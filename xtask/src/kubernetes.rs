@@ -47,10 +47,15 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("issuers", "cert-manager and Vault sign the mesh CA under traffic").full_only(),
     Suite::new("ipv6", "a cluster with IPv6 only; cert-manager").full_only(),
     Suite::new("dual_stack", "a dual-stack cluster; Multus").full_only(),
+    Suite::new(CONTAINERS, "Docker, Compose and Testcontainers run the packaged image as they run Consul's")
+        .full_only(),
     Suite::new("soak", "two hours of churn and calls leave memory, descriptors and series level").full_only(),
     Suite::new("upgrade_0_1_0", "`helm upgrade` from release 0.1.0").full_only().uses(&[V0_1_0]),
     Suite::new("upgrade_0_6_0", "`helm upgrade` from release 0.6.0").full_only().uses(&[V0_6_0]),
 ];
+
+/// The suite that tests the image itself, and so needs the package also without `--full`.
+const CONTAINERS: &str = "containers";
 
 /// The one other test of that file, which is a level of its own.
 const CONFORMANCE: Suite = Suite::new("conformance", "");
@@ -159,7 +164,7 @@ fn run_suite(context: &Context, suite: &Suite) -> Result<Tally> {
     // The CRDs of Gateway API come from its Go module.
     install::go(&context.workspace)?;
     let mut command = system::system_test(context, KUBERNETES)?;
-    if context.options.full {
+    if context.options.full || suite.name == CONTAINERS {
         let Release { binary, image } = system::release(context)?;
         command.env("LICTOR_BINARY", binary).env("LICTOR_IMAGE_ARCHIVE", image);
     }

@@ -2,6 +2,7 @@
 
 mod extra_flags;
 mod pid_file;
+pub(super) mod start_command;
 mod systemd;
 
 use std::os::unix::process::CommandExt;
@@ -17,7 +18,7 @@ use lictor_agent_core::control::{ControlRequest, Done};
 use lictor_agent_core::kubernetes::Pods;
 use lictor_agent_core::reload;
 use lictor_agent_core::tls_reload::{Followed, LOOK_INTERVAL, stamps};
-use lictor_config::{Config, ConfigErrors, Environment, Extensions, Flags, Host, START_COMMAND};
+use lictor_config::{Config, Environment, Extensions, Flags, Host};
 use lictor_runtime::metrics::Gauge;
 use lictor_runtime::{Resolver, SystemClock, SystemRng};
 use lictor_server::boot::{self, RunningAgent, ServerDeps};
@@ -263,32 +264,13 @@ pub(super) fn insecure(flag: Option<bool>) -> Result<Option<bool>, Failure> {
     Ok(flag.or(variable.as_deref().map(go_bool).transpose().map_err(Failure::because("LICTOR_INSECURE"))?))
 }
 
-/// Returns the command line for a shell, unless it may hold a secret or need quoting.
-fn command_line(arguments: &[String]) -> Option<String> {
-    let is_plain = |argument: &String| {
-        !["encrypt", "hcl", "provider="].iter().any(|prefix| argument.trim_start_matches('-').starts_with(prefix))
-            && !argument.is_empty()
-            && argument.chars().all(|c| c.is_ascii_alphanumeric() || "-_=.,:/@+".contains(c))
-    };
-    arguments.iter().all(is_plain).then(|| arguments.join(" "))
-}
-
-fn invalid_configuration(errors: &ConfigErrors) -> Failure {
-    let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into()).collect();
-    let text = errors.to_string();
-    let Some(line) = command_line(&arguments) else { return Failure::new(text) };
-    // The binary may not be in the PATH.
-    let init = format!("  {} init ", arguments.first().map_or("lictor", String::as_str));
-    Failure::new(text.replace(START_COMMAND, &line).replace("  lictor init ", &init))
-}
-
 pub(super) fn run(mut flags: AgentFlags) -> Result<Output, Failure> {
     flags.extra.insecure = insecure(flags.extra.insecure)?;
     let workers = flags.worker_threads;
     let environment = Environment::read(|name| std::env::var(name).ok(), std::path::Path::is_dir);
     let flags = Flags { environment, ..flags.into_flags() };
-    let (config, extensions) =
-        Config::load_extended(&flags, &Host::of_this_machine()).map_err(|errors| invalid_configuration(&errors))?;
+    let (config, extensions) = Config::load_extended(&flags, &Host::of_this_machine())
+        .map_err(|errors| Failure::new(start_command::fill_in_own(&errors)))?;
     let log = logging::begin_with_sinks(&config.log)?;
     println!("==> Starting Consul agent...");
     let pid_file = config.pid_file.clone().map(PidFile::write).transpose()?;
@@ -640,14 +622,5 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&path).unwrap(), std::process::id().to_string());
         drop(file);
         assert!(!path.exists());
-    }
-
-    #[test]
-    fn command_line_with_a_possible_secret_is_not_repeated() {
-        let line = |text: &str| command_line(&text.split(' ').map(str::to_owned).collect::<Vec<_>>());
-        assert_eq!(line("lictor agent -config-file=a.hcl").as_deref(), Some("lictor agent -config-file=a.hcl"));
-        for text in ["lictor agent -encrypt KEY", "lictor agent --hcl=a", "lictor agent -bind={{GetPrivateIP}}"] {
-            assert_eq!(line(text), None, "{text}");
-        }
     }
 }

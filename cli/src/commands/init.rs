@@ -21,7 +21,6 @@ use crate::output::{Failure, Output};
 const CA_FILE: &str = "consul-agent-ca.pem";
 const CA_KEY_FILE: &str = "consul-agent-ca-key.pem";
 const TOKEN_FILE: &str = "management.token";
-const DOMAIN: &str = "consul";
 
 /// Flags of `lictor init`.
 #[derive(Args)]
@@ -35,6 +34,9 @@ pub(crate) struct InitFlags {
     /// Name of the datacenter.
     #[arg(long, value_name = "NAME", default_value = "dc1", value_parser = datacenter)]
     datacenter: String,
+    /// Domain of the DNS interface, which the servers' certificates name.
+    #[arg(long, value_name = "NAME", default_value = "consul", value_parser = domain)]
+    domain: String,
     /// Data directory of each agent. Defaults to /var/lib/lictor, or without -server to `data` in the agent's directory.
     #[arg(long, value_name = "DIRECTORY")]
     data_dir: Option<String>,
@@ -89,7 +91,7 @@ pub(super) fn run(flags: &InitFlags) -> Result<Output, Failure> {
 
 impl<'a> Cluster<'a> {
     fn new(flags: &'a InitFlags) -> Result<Self, Failure> {
-        let ca = ServerCa::create(&flags.datacenter, DOMAIN, SystemClock.now());
+        let ca = ServerCa::create(&flags.datacenter, &flags.domain, SystemClock.now());
         let clients = flags.client.iter().map(|(name, address)| ClientAgent {
             name,
             address: *address,
@@ -125,7 +127,7 @@ impl<'a> Cluster<'a> {
                     .chain(host.filter(|_| address.is_none()).cloned())
                     .collect(),
                 ip_addresses: [IpAddr::from([127, 0, 0, 1])].into_iter().chain(address).collect(),
-                ..ServerCertificateRequest::new(&self.flags.datacenter, DOMAIN)
+                ..ServerCertificateRequest::new(&self.flags.datacenter, &self.flags.domain)
             };
             let issued = self.ca.sign_server(&request, SystemClock.now());
             let issued = issued.map_err(Failure::because("failed to sign a server certificate"))?;
@@ -145,11 +147,12 @@ impl<'a> Cluster<'a> {
 
     /// The settings that servers and clients have in common.
     fn common_config(&self, address: Option<IpAddr>) -> String {
-        let InitFlags { server, datacenter, data_dir, .. } = self.flags;
+        let InitFlags { server, datacenter, domain, data_dir, .. } = self.flags;
         let usual = if server.is_empty() { "${config_dir}/data" } else { "/var/lib/lictor" };
         let data_dir = data_dir.as_deref().unwrap_or(usual);
         let advertise = address.map(|address| format!("advertise_addr = \"{address}\"\n")).unwrap_or_default();
-        format!("datacenter = {datacenter:?}\ndata_dir = {data_dir:?}\n{advertise}")
+        let domain = if domain == "consul" { String::new() } else { format!("domain = {domain:?}\n") };
+        format!("datacenter = {datacenter:?}\n{domain}data_dir = {data_dir:?}\n{advertise}")
     }
 
     /// A server holds the seal key and all state, so using the management token as its agent token exposes nothing more.
@@ -288,6 +291,13 @@ fn client(text: &str) -> Result<(String, Option<IpAddr>), String> {
         return Err("expected a node name of letters, digits, hyphens, underscores and dots".into());
     }
     Ok((name.to_owned(), address.map(str::parse).transpose().map_err(|_| "expected an IP address after =")?))
+}
+
+fn domain(name: &str) -> Result<String, String> {
+    if !is_name(name) {
+        return Err("expected a DNS name".into());
+    }
+    Ok(name.trim_end_matches('.').to_ascii_lowercase())
 }
 
 fn datacenter(text: &str) -> Result<String, String> {

@@ -1,5 +1,6 @@
 //! `lictor kv`: the key/value store.
 
+mod listing;
 mod transfer;
 
 use base64::Engine as _;
@@ -151,8 +152,11 @@ async fn get(api: &Api, flags: &GetFlags) -> Result<Output, Failure> {
         return Ok(Output::lines(keys.iter().flatten().map(|key| terminal::field(key))));
     }
     if flags.recurse {
-        let entries: Option<Vec<KvEntry>> = api.find(&path_of(key), &[("recurse", "")]).await.map_err(failed())?;
-        let mut entries = entries.unwrap_or_default();
+        let collect = |entries: &mut Vec<KvEntry>, entry| {
+            entries.push(entry);
+            Ok(())
+        };
+        let mut entries = listing::for_each_entry(api, &path_of(key), Vec::new(), collect).await?;
         if flags.keys {
             entries.iter_mut().for_each(|entry| entry.value.clear());
         }

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use lictor_config::{Config, Flags, Host};
+use lictor_config::{Config, ConfigErrors, Flags, Host};
 
+use super::agent::start_command;
 use crate::output::{Failure, Output};
 
 /// Flags of `lictor validate`.
@@ -28,8 +29,11 @@ pub(super) fn run(flags: ValidateFlags) -> Result<Output, Failure> {
     let ValidateFlags { paths: config_paths, config_format, quiet, insecure } = flags;
     let more = super::agent::insecure(insecure.then_some(true))?.map(|value| ("insecure", value.into()));
     let sources = Flags { config_paths, config_format, more: more.into_iter().collect(), ..Flags::default() };
-    let config = Config::load(&sources, &Host::of_this_machine())
-        .map_err(|problems| Failure::new(format!("Config validation failed: {problems}")))?;
+    let config = load(sources.clone()).map_err(|problems| {
+        let message = start_command::fill_in(&problems, &agent_arguments(&sources));
+        Failure::new(format!("Config validation failed: {message}"))
+    })?;
+
     let mut output = if quiet { Output::default() } else { Output::line("Configuration is valid!") };
     output.remark = config.warnings.iter().map(|warning| format!("WARNING: {warning}\n")).collect();
     if !quiet {
@@ -38,6 +42,31 @@ pub(super) fn run(flags: ValidateFlags) -> Result<Output, Failure> {
         output.remark.extend(lines);
     }
     Ok(output)
+}
+
+/// Loads the files as an agent would whose flags enable script checks, which is as usual as enabling them in a file.
+fn load(mut sources: Flags) -> Result<Config, ConfigErrors> {
+    let host = Host::of_this_machine();
+    if let Ok(config) = Config::load(&sources, &host) {
+        return Ok(config);
+    }
+
+    sources.enable_local_script_checks = Some(true);
+    let mut config = Config::load(&sources, &host)?;
+    config.warnings.push(
+        "a check runs a script, which these files do not enable: start the agent with -enable-local-script-checks"
+            .into(),
+    );
+    Ok(config)
+}
+
+/// The command line of an agent with these files.
+fn agent_arguments(sources: &Flags) -> Vec<String> {
+    let program = std::env::args_os().next().map_or("lictor".into(), |program| program.to_string_lossy().into_owned());
+    let format = sources.config_format.iter().map(|format| format!("-config-format={format}"));
+    let files = sources.config_paths.iter().map(|path| format!("-config-file={}", path.display()));
+
+    [program, "agent".into()].into_iter().chain(format).chain(files).collect()
 }
 
 #[cfg(test)]
@@ -57,5 +86,13 @@ mod tests {
         assert_eq!(validated(good).unwrap().bytes, b"Configuration is valid!\n");
         let wrong = validated(&format!("{good}datacentr = \"dc1\"\n")).unwrap_err().to_string();
         assert!(wrong.contains("datacentr") && wrong.contains("datacenter"), "{wrong}");
+    }
+
+    #[test]
+    fn script_check_that_a_flag_may_enable_is_a_warning() {
+        let check = r#"data_dir = "/x" bind_addr = "127.0.0.1" check { name = "a" args = ["true"] interval = "1s" }"#;
+
+        assert!(validated(check).unwrap().remark.contains("-enable-local-script-checks"));
+        assert!(!validated(&format!("{check} enable_local_script_checks = true")).unwrap().remark.contains("script"));
     }
 }

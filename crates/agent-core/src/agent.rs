@@ -229,14 +229,28 @@ pub fn kept_node_id(directory: &Path, fs: &dyn Fs, rng: &dyn Rng) -> io::Result<
     persisted_node_id_or(directory, fs, || rng.uuid())
 }
 
-fn persisted_node_id_or(directory: &Path, fs: &dyn Fs, first: impl FnOnce() -> String) -> io::Result<String> {
-    fs.create_dir_all(directory)?;
+/// Writes a server's Raft id where Consul has its node id, from which its guides take the ids for `peers.json`.
+///
+/// # Errors
+/// The file cannot be written.
+#[doc(hidden)]
+pub fn write_node_id(directory: &Path, fs: &dyn Fs, id: &str) -> io::Result<()> {
     let path = directory.join(NODE_ID_FILE);
-    match fs.open(&path, Open::Existing) {
-        Ok(file) => {
-            let text = String::from_utf8(fs::read_all(&*file)?)
-                .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the node id is not UTF-8"))?;
-            let id = text.trim().to_ascii_lowercase();
+    let stored = fs.open(&path, Open::Existing).and_then(|file| fs::read_all(&*file));
+    if stored.is_ok_and(|stored| stored == id.as_bytes()) {
+        return Ok(());
+    }
+
+    fs::write_whole(fs, &path, id.as_bytes())
+}
+
+fn persisted_node_id_or(directory: &Path, fs: &dyn Fs, first: impl FnOnce() -> String) -> io::Result<String> {
+    fs.create_dir_all(directory).map_err(|error| unusable(directory, &error))?;
+    let path = directory.join(NODE_ID_FILE);
+
+    match fs.open(&path, Open::Existing).and_then(|file| fs::read_all(&*file)) {
+        Ok(bytes) => {
+            let id = String::from_utf8_lossy(&bytes).trim().to_ascii_lowercase();
             if id.len() == 36 && id.chars().all(|c| c.is_ascii_hexdigit() || c == '-') {
                 return Ok(id);
             }
@@ -245,11 +259,15 @@ fn persisted_node_id_or(directory: &Path, fs: &dyn Fs, first: impl FnOnce() -> S
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let id = first();
-            fs::write_whole(fs, &path, id.as_bytes())?;
+            fs::write_whole(fs, &path, id.as_bytes()).map_err(|error| unusable(&path, &error))?;
             Ok(id)
         }
-        Err(error) => Err(error),
+        Err(error) => Err(unusable(&path, &error)),
     }
+}
+
+fn unusable(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot use {}: {error}", path.display()))
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ pub trait VirtualHost: Send + Sync {
 /// Called with a listener's name whenever it loads a certificate.
 pub type OnCertificateChange = Box<dyn Fn(&'static str, &KeyedChain) + Send + Sync>;
 
-/// A server's own certificate, used by listeners that have none configured.
+/// An agent's RPC certificate, used by listeners that have none configured.
 pub struct OwnCertificate {
     /// Holds the current certificate.
     pub material: Arc<RpcMaterial>,
@@ -139,6 +139,10 @@ impl TlsListener {
     ) -> io::Result<Arc<ServerConfig>> {
         let (named, clients) = self.read(config, clock.now()).map_err(io::Error::other)?;
         let chain = named.map(Arc::new).or_else(|| own.and_then(|own| own.material.own()));
+        // A client has no certificate before its login, and fails each handshake until then.
+        if chain.is_none() && own.is_some() {
+            return Tls::new(Arc::clone(clock)).server_without_certificate().map_err(io::Error::other);
+        }
         let chain = chain.ok_or_else(|| {
             let reason = format!("{} needs tls.{1}.cert_file and tls.{1}.key_file", self.name, self.section);
             io::Error::new(io::ErrorKind::InvalidInput, reason)

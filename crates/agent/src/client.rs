@@ -2,11 +2,13 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_agent_core::agent::{Agent, AgentIdentity, node_id};
 use lictor_agent_core::control::ControlChannel;
 use lictor_agent_core::events::Ring;
+use lictor_agent_core::listener_tls::OwnCertificate;
 use lictor_agent_core::local::{Local, LocalSettings};
 use lictor_agent_core::metrics::{self, AgentMetrics};
 use lictor_agent_core::serf::{KeysError, Pools};
@@ -25,6 +27,7 @@ use lictor_runtime::{Clock, Resolver, Rng, Tasks};
 use lictor_types::Credential;
 use tokio::sync::watch;
 
+use crate::duplicate;
 use crate::listeners::{self, Listeners};
 
 /// The file in the data directory that holds a client's certificate and key.
@@ -100,6 +103,8 @@ pub struct ClientAgent {
     forwarder: Arc<Forwarder>,
     /// The token of the last login, by which the servers distinguish this process from a successor.
     login_token: watch::Receiver<Credential>,
+    /// Whether another agent has this one's name and ID.
+    is_duplicate: Arc<AtomicBool>,
     /// The active TLS files for RPC to the servers.
     rpc_files: Arc<FilesInForce>,
     fatal: watch::Sender<Option<String>>,
@@ -132,6 +137,11 @@ impl ClientAgent {
 
     /// Leaves the cluster gracefully. The servers remove the node from the member list and the catalog.
     pub async fn leave(&self) {
+        // The node is the other agent's.
+        if self.is_duplicate.load(Ordering::Relaxed) {
+            return;
+        }
+
         self.agent.pools.leave().await;
         let login_token = self.login_token.borrow().clone();
         if let Err(error) = self.forwarder.leave_as(&login_token, self.agent.identity.member(), None).await {
@@ -290,6 +300,17 @@ async fn open_pools(
     Ok(())
 }
 
+/// Offers the login's certificate to a TLS listener without files, which the configuration opens only for `auto_encrypt`.
+fn own_certificate(config: &Config, material: &Arc<RpcMaterial>) -> Option<OwnCertificate> {
+    let listeners = [(config.ports.https, &config.https_tls), (config.ports.grpc_tls, &config.grpc_tls)];
+    if listeners.iter().all(|(port, files)| port.is_none() || files.cert_file.is_some()) {
+        return None;
+    }
+
+    material.request_loopback_names();
+    Some(OwnCertificate { material: Arc::clone(material), told: Box::new(|_, _| ()) })
+}
+
 /// Whether the agent follows servers that have lost their state. Only a mesh would lose something by that.
 fn joins_empty_cluster(agent: &Agent) -> bool {
     agent.config.load().insecure
@@ -330,10 +351,17 @@ async fn start(
     pools.follow(&agent, Some(&forwarder), &fatal);
     open_pools(&agent, &fatal, tasks).await?;
     agent.local.expect_catalog();
-    let listeners = listeners::open(&agent, None, tasks).await?;
+    let listeners = listeners::open(&agent, own_certificate(&agent.config.load(), &material), tasks).await?;
+    let is_duplicate = Arc::new(AtomicBool::new(false));
     let begin = {
         let (agent, forwarder) = (Arc::clone(&agent), Arc::clone(&forwarder));
-        move || enter(&agent, &forwarder)
+        let is_duplicate = Arc::clone(&is_duplicate);
+        move || {
+            agent.tasks.clone().spawn(async move {
+                duplicate::wait_until_unique(&agent, &is_duplicate).await;
+                enter(&agent, &forwarder);
+            });
+        }
     };
     let (logins, login_token) = watch::channel(Credential::anonymous());
     match login_credential {
@@ -369,8 +397,16 @@ async fn start(
             });
         }
     }
-    let client =
-        ClientAgent { agent, doors: listeners, forwarder, login_token, rpc_files, fatal, tasks: tasks.clone() };
+    let client = ClientAgent {
+        agent,
+        doors: listeners,
+        forwarder,
+        login_token,
+        is_duplicate,
+        rpc_files,
+        fatal,
+        tasks: tasks.clone(),
+    };
     client.reconfigure();
     Ok(client)
 }

@@ -3,6 +3,7 @@
 
 pub mod client;
 mod compat;
+mod duplicate;
 pub mod listeners;
 
 #[doc(hidden)]

@@ -168,7 +168,7 @@ fn mesh_authority(keys: &mut Keys<'_>, primary: Option<&str>) -> Option<CaSettin
         keys.warnings.push(format!("connect.ca_provider = {provider:?} has no effect, nor has its ca_config: {cause}"));
         return None;
     }
-    let settings = crate::ca::from_file(written?)
+    let settings = crate::ca::from_file(written?, keys.warnings)
         .inspect_err(|problem| keys.invalid(format!("connect.ca_config: {problem}")))
         .ok()?;
     let Some((primary, _)) = primary.zip(settings.root.as_ref()) else { return Some(settings) };

@@ -108,12 +108,27 @@ fn unknown_provider(name: &str) -> ApiError {
 /// Parses `connect.ca_config` from a configuration file. It has the format of the endpoint's `Config` field.
 ///
 /// # Errors
-/// The same errors as the endpoint. The first leader checks whether a custom root suits the mesh and is valid for long
-/// enough.
-pub(crate) fn from_file(config: Value) -> Result<CaSettings, String> {
+/// The same errors as the endpoint, but for lifetimes that only Consul accepts. The first leader checks whether a custom
+/// root suits the mesh and is valid for long enough.
+pub(crate) fn from_file(config: Value, warnings: &mut Vec<String>) -> Result<CaSettings, String> {
     let body = json!({ "Provider": PROVIDER, "Config": config });
-    let read = decode::from_value(body, Names::SnakeToo).and_then(settings);
-    let settings = read.map_err(|error| error.text)?;
+    let mut body: ConfigurationBody = decode::from_value(body, Names::SnakeToo).map_err(|error| error.text)?;
+
+    let least = Duration::from_secs(CaSettings::INTERMEDIATE_SECONDS_MIN);
+    let config = &mut body.config;
+    for (key, lifetime) in
+        [("intermediate_cert_ttl", &mut config.intermediate_cert_ttl), ("root_cert_ttl", &mut config.root_cert_ttl)]
+    {
+        if lifetime.is_some_and(|lifetime| lifetime < least) {
+            *lifetime = Some(least);
+            warnings.push(format!(
+                "connect.ca_config.{key} is raised to its minimum of {}, three times the life of an agent's certificate",
+                duration::format(least)
+            ));
+        }
+    }
+
+    let settings = settings(body).map_err(|error| error.text)?;
     if let Some(root) = &settings.root {
         RootPair::from_pem(&root.certificate, &root.key).map_err(|error| error.to_string())?;
     }

@@ -2,8 +2,8 @@
 //! the image's directories.
 //!
 //! Precedence follows the image. `CONSUL_LOCAL_CONFIG` sorts among the files of the configuration directory. Addresses
-//! and directories override all files, and flags override them. The image's directories apply only if no others are
-//! configured.
+//! and directories override all files, and flags override them. The image's configuration directory is read before
+//! any other path, and its data directory applies only if no other is configured.
 
 use std::path::{Path, PathBuf};
 
@@ -79,15 +79,14 @@ impl Environment {
         Some(source(IMAGE_DATA_DIR, "data_dir", directory.display().to_string()))
     }
 
-    /// Returns the directory, if any, that is read before the paths in `named`.
-    pub(crate) fn config_dir(&self, named: &[PathBuf]) -> Option<&PathBuf> {
-        let of_image = self.image_config_dir.as_ref().filter(|_| named.is_empty());
-        self.config_dir.as_ref().or(of_image)
+    /// Returns the directory, if any, that is read before the paths in the flags.
+    pub(crate) fn config_dir(&self) -> Option<&PathBuf> {
+        self.config_dir.as_ref().or(self.image_config_dir.as_ref())
     }
 
     /// Returns how many of `files` precede `CONSUL_LOCAL_CONFIG`, which sorts as its file would.
     pub(crate) fn files_before_local_config(&self, files: &[PathBuf]) -> usize {
-        let directory = self.config_dir(&[]).map(PathBuf::as_path);
+        let directory = self.config_dir().map(PathBuf::as_path);
         let is_before =
             |file: &&PathBuf| file.parent() == directory && file.file_name() < Some(LOCAL_CONFIG_FILE.as_ref());
         files.iter().take_while(is_before).count()
@@ -201,6 +200,24 @@ mod tests {
         assert_eq!(load(&environment, &[]).0, "image");
         let environment = Environment { local_config: Some(r#"{"datacenter": "local"}"#.into()), ..environment };
         assert_eq!([load(&environment, &[]).0, load(&environment, &[&named]).0], ["local", "named"]);
+    }
+
+    #[test]
+    fn image_directory_is_read_once_beside_the_named_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let (of_image, more) = (directory.path().join("image"), directory.path().join("more.json"));
+        std::fs::create_dir(&of_image).unwrap();
+        std::fs::write(of_image.join("a.hcl"), "acl { enabled = true } recursors = [\"192.0.2.1\"] datacenter = \"a\"")
+            .unwrap();
+        std::fs::write(&more, r#"{"datacenter": "more", "bind_addr": "127.0.0.1"}"#).unwrap();
+        let environment = Environment { image_config_dir: Some(of_image.clone()), ..Environment::default() };
+
+        for named in [vec![], vec![of_image.join(".")], vec![of_image.join("a.hcl")]] {
+            let config =
+                load(environment.clone(), |flags| flags.config_paths = [named, vec![more.clone()]].concat()).unwrap();
+
+            assert_eq!((config.acl.enabled, config.dns.recursors.len(), config.datacenter.as_str()), (true, 1, "more"));
+        }
     }
 
     #[test]

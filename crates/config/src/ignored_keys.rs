@@ -42,6 +42,9 @@ const BY_LOGIN: &str = "clients obtain certificates by logging in, which every s
                         `lictor join-token create` in the client's login_token_file; a token created with -reusable \
                         can be shared by all machines of one image";
 
+const ONLY_LOOPBACK: &str =
+    "the certificate of a login names only localhost, 127.0.0.1 and ::1: for other names, set cert_file and key_file";
+
 const GATEWAY_FEDERATION: &str = "set federation.through_mesh_gateways, and list the gateways in retry_join_wan";
 
 const FIXED_TIMEOUTS: &str = "the HTTP timeouts are fixed, and never end a blocking query";
@@ -63,7 +66,9 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("ae_interval", "the anti-entropy interval scales with the cluster size"),
     warn("audit", "set audit_log instead"),
     warn("auto_config", BY_LOGIN).unless("{\"enabled\":false}"),
-    warn("auto_encrypt", BY_LOGIN).unless("{\"tls\":false}"),
+    warn("auto_encrypt.allow_tls", BY_LOGIN).unless("false"),
+    warn("auto_encrypt.dns_san", ONLY_LOOPBACK).unless("[]"),
+    warn("auto_encrypt.ip_san", ONLY_LOOPBACK).unless("[]"),
     quiet("autopilot.disable_upgrade_migration", "this is a Consul Enterprise setting"),
     quiet("autopilot.upgrade_version_tag", "this is a Consul Enterprise setting"),
     quiet("build_date", "build information comes from the binary; Consul's test harness sets this key"),
@@ -148,12 +153,12 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("tls.defaults.verify_server_hostname", "server names are always verified").unless("true"),
     quiet(
         "tls.grpc.use_auto_cert",
-        "servers present their own certificate; on clients, set cert_file and key_file in tls.grpc",
+        "servers present their own certificate; on clients, set auto_encrypt.tls, or cert_file and key_file in tls.grpc",
     )
     .unless("false"),
     quiet("tls.grpc.verify_outgoing", "agents always verify each other with mTLS").unless("true"),
     quiet("tls.grpc.verify_server_hostname", "server names are always verified").unless("true"),
-    quiet("tls.https.use_auto_cert", "set cert_file and key_file in tls.https").unless("false"),
+    quiet("tls.https.use_auto_cert", "set auto_encrypt.tls, or cert_file and key_file in tls.https").unless("false"),
     quiet("tls.https.verify_outgoing", "agents always verify each other with mTLS").unless("true"),
     quiet("tls.https.verify_server_hostname", "server names are always verified").unless("true"),
     quiet("tls.internal_rpc.tls_cipher_suites", "internal RPC always uses TLS 1.3"),

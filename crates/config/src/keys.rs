@@ -93,6 +93,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("advertise_server_address", Text),
     ("alt_domain", Text),
     ("audit_log", Text),
+    ("auto_encrypt", Object(&[("tls", Flag)])),
     ("auto_reload_config", Flag),
     (
         "autopilot",

@@ -41,6 +41,7 @@ mod node_id;
 mod pod_query;
 pub mod registration;
 pub mod reserved;
+mod secure_start;
 mod security;
 mod sockaddr;
 mod source;

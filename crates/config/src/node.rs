@@ -95,10 +95,11 @@ pub(crate) fn host_node_id(
 pub(crate) fn bootstrap_expect(keys: &mut Keys<'_>, server: bool, dev: bool) -> u32 {
     let expect = keys.count("bootstrap_expect");
     let bootstrap = keys.flag("bootstrap").unwrap_or(false);
-    if bootstrap && expect.is_some_and(|expect| expect > 0) {
+    // Consul also rejects `bootstrap_expect = 1`, which means the same and which `lictor init` writes.
+    if bootstrap && expect.is_some_and(|expect| expect > 1) {
         keys.invalid("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive".into());
     }
-    let expect = expect.unwrap_or(u32::from(bootstrap || dev));
+    let expect = expect.unwrap_or(u32::from(dev)).max(u32::from(bootstrap));
     if expect > 0 && !server {
         keys.invalid("'bootstrap' and 'bootstrap_expect' require 'server = true'".into());
     }

@@ -4,14 +4,21 @@ use std::net::SocketAddr;
 
 use crate::definitions::scripts;
 use crate::merged::Keys;
-use crate::{Config, GossipEncryption, TlsFiles};
+use crate::{Config, GossipEncryption, TlsFiles, secure_start};
 
 /// Stands for the user's command line in errors that show how to start. A caller that knows the line can replace it.
 pub const START_COMMAND: &str = "lictor agent FLAGS";
 
 const INSECURE_WARNING: &str = "running with -insecure: anyone who can reach the server port can act as a server, and \
-                                can read and change all data and tokens, whatever the ACL and TLS settings; run \
-                                `lictor init` to set up a secure cluster";
+                                can read and change all data and tokens, whatever the ACL and TLS settings";
+/// What TLS files for RPC achieve without `-insecure`, and what happens with it.
+const DISABLED_GUARDS: [(&str, &str); 3] = [
+    ("verify_incoming", "an agent without a certificate of your CA can join, read and write"),
+    ("verify_outgoing", "this agent accepts a server without a certificate of your CA"),
+    ("verify_server_hostname", "any agent can act as a server"),
+];
+/// The stored keys of the LAN gossip pool, in the data directory.
+const LAN_KEYRING: &str = "serf/local.keyring";
 
 /// Rejects insecure settings, or warns about them if the user chose them explicitly.
 pub(crate) fn safety(keys: &mut Keys<'_>, config: &mut Config) {
@@ -25,13 +32,7 @@ pub(crate) fn safety(keys: &mut Keys<'_>, config: &mut Config) {
         }
     }
     if config.insecure {
-        keys.warnings.push(INSECURE_WARNING.into());
-        // All insecure agents must trust the same CA, so the files serve only HTTPS, gRPC and checks.
-        config.rpc_tls = TlsFiles::default();
-        if matches!(config.gossip.encryption, GossipEncryption::ByDefault) {
-            config.gossip.encryption = GossipEncryption::Off;
-        }
-        return;
+        return insecure(keys, config);
     }
     plain_listeners(keys, config);
     let bind = config.addresses.bind;
@@ -61,7 +62,31 @@ pub(crate) fn safety(keys: &mut Keys<'_>, config: &mut Config) {
     if !config.server && config.join.servers.is_empty() {
         keys.warnings.push("no servers are configured: set retry_join or server_addresses".into());
     }
-    required_files(keys, config);
+    if let Some(problem) = secure_start::missing_files(config) {
+        keys.invalid(problem);
+    }
+}
+
+/// Applies Consul's defaults, and names each guard that they turn off.
+fn insecure(keys: &mut Keys<'_>, config: &mut Config) {
+    if config.rpc_tls.ca.is_some() {
+        keys.warnings
+            .push(format!("{INSECURE_WARNING}; start without it to see the steps to a secure cluster with your CA"));
+        for (guard, effect) in DISABLED_GUARDS {
+            keys.warnings.push(format!("-insecure turns off {guard} for RPC and Raft: {effect}"));
+        }
+    } else {
+        keys.warnings.push(format!("{INSECURE_WARNING}; run `lictor init` to set up a secure cluster"));
+    }
+    // All insecure agents must trust the same CA, so the files serve only HTTPS, gRPC and checks.
+    config.rpc_tls = TlsFiles::default();
+
+    // As in Consul, an agent that once had `encrypt` goes on with its keyring.
+    let has_keyring =
+        config.gossip.keyring_file && config.data_dir.as_ref().is_some_and(|data| data.join(LAN_KEYRING).exists());
+    if matches!(config.gossip.encryption, GossipEncryption::ByDefault) && !has_keyring {
+        config.gossip.encryption = GossipEncryption::Off;
+    }
 }
 
 /// Whether the agent has join addresses, none of which is its own.
@@ -70,8 +95,13 @@ fn joins_another_agent(config: &Config) -> bool {
     !config.join.servers.is_empty() && !config.join.servers.contains(&own)
 }
 
-/// Consul starts such a client too, and fails every handshake. A server falls back to its own certificate.
+/// Consul starts such a client too, and fails every handshake. A server falls back to its own certificate, and so does
+/// a client with `auto_encrypt`.
 fn close_listeners_without_certificate(keys: &mut Keys<'_>, config: &mut Config) {
+    if keys.flag("auto_encrypt.tls") == Some(true) {
+        return;
+    }
+
     let Config { server: false, ports, addresses: at, https_tls, grpc_tls, .. } = config else { return };
     for (name, section, files, port, addresses, sockets) in [
         ("https", "https", https_tls, &mut ports.https, &mut at.https, &mut at.sockets.https),
@@ -82,7 +112,7 @@ fn close_listeners_without_certificate(keys: &mut Keys<'_>, config: &mut Config)
             sockets.clear();
             keys.warnings.push(format!(
                 "ports.{name} stays closed without a certificate: set cert_file and key_file in tls.{section} or \
-                 tls.defaults"
+                 tls.defaults, or auto_encrypt.tls"
             ));
         }
     }
@@ -92,12 +122,7 @@ fn plain_listeners(keys: &mut Keys<'_>, config: &Config) {
     let plain = config.addresses.http.iter().filter(|listener| !listener.ip().is_loopback());
     let plain = plain.map(SocketAddr::to_string).collect::<Vec<_>>().join(", ");
     if !plain.is_empty() && !config.acl.enabled && !config.dev {
-        keys.invalid(format!(
-            "plain HTTP beyond loopback ({plain}) without ACLs gives full access to anyone who can reach it. Choose \
-             one:\n\nRequire tokens, and create the first with `lictor acl bootstrap`:\n  {START_COMMAND} \
-             -hcl='acl {{ enabled = true default_policy = \"deny\" }}'\n\n{}",
-            insecure_choice()
-        ));
+        keys.invalid(secure_start::missing_acls(config, &plain));
     } else if !plain.is_empty() {
         let risk = match config.acl.default_allow {
             true => "anyone who can reach it needs no token; set acl.enabled and acl.default_policy = \"deny\"",
@@ -109,58 +134,4 @@ fn plain_listeners(keys: &mut Keys<'_>, config: &Config) {
         keys.warnings
             .push(format!("gRPC is served without TLS beyond loopback on {listener}: ACL tokens are sent unencrypted"));
     }
-}
-
-/// Reports all missing certificates and keys in one error, with the commands that start the agent.
-fn required_files(keys: &mut Keys<'_>, config: &Config) {
-    let has_certificate = config.rpc_tls.cert_file.is_some();
-    let required = [
-        ("tls.defaults.ca_file", config.rpc_tls.ca.is_some()),
-        ("tls.defaults.cert_file and key_file", !config.server || has_certificate),
-        ("seal_key_file", !config.server || config.seal_key_file.is_some()),
-        ("login_token_file", config.server || has_certificate || config.login_token_file.is_some()),
-    ];
-    let missing: Vec<&str> = required.into_iter().filter(|(_, is_set)| !is_set).map(|(key, _)| key).collect();
-    if missing.is_empty() {
-        return;
-    }
-    let role = if config.server { "server" } else { "client" };
-    keys.invalid(format!(
-        "a {role} beyond loopback needs {}. Choose one:\n\n{}\n\n{}",
-        missing.join(", "),
-        secure_choice(config),
-        insecure_choice()
-    ));
-}
-
-fn secure_choice(config: &Config) -> String {
-    let own = config.addresses.advertise.to_string();
-    let hosts = config.join.servers.iter().filter_map(|address| address.rsplit_once(':'));
-    // A cloud auto-join query is not a host.
-    let hosts = hosts.map(|(host, _)| host.trim_matches(['[', ']'])).filter(|host| !host.contains('='));
-    let mut servers: Vec<&str> = hosts.filter(|host| !config.server || *host != own).collect();
-    let (client, directory) = if config.server {
-        servers.insert(0, &own);
-        (String::new(), "server-1")
-    } else {
-        (format!(" -client={}", config.node_name), config.node_name.as_str())
-    };
-    // Placeholders for the servers that the configuration does not name.
-    servers.resize(servers.len().max(config.bootstrap_expect.clamp(1, 7) as usize), "HOST");
-    let when = match config.server && servers.len() == 1 {
-        true => "",
-        false => " (run `lictor init` once for the entire cluster, and copy one directory to each machine)",
-    };
-    format!(
-        "Secure, with mTLS and ACLs{when}:\n  lictor init -datacenter={} -server={}{client} && {START_COMMAND} \
-         -config-dir=lictor-config/{directory}",
-        config.datacenter,
-        servers.join(" -server="),
-    )
-}
-
-fn insecure_choice() -> String {
-    format!(
-        "Unprotected, like Consul by default (on every agent; or set LICTOR_INSECURE=true):\n  {START_COMMAND} -insecure"
-    )
 }

@@ -38,18 +38,21 @@ pub(crate) fn read_all(flags: &Flags, problems: &mut Vec<ConfigProblem>) -> Vec<
         }
     };
     let environment = &flags.environment;
-    let mut sources: Vec<Source> = environment.before_files().into_iter().collect();
+    // `-dev` would warn of a data directory that the user has not set.
+    let mut sources: Vec<Source> = environment.before_files().filter(|_| !flags.dev).into_iter().collect();
     // As in Consul, recursors from flags come before those from files.
     let mut of_flags = flags.as_source();
     let first = of_flags.root.remove_entry("recursors").into_iter().collect();
     sources.push(Source { name: of_flags.name.clone(), root: first });
-    let mut files = Vec::new();
-    for path in paths(flags) {
-        match files_at(path, forced.is_some()) {
-            Ok(more) => files.extend(more),
-            Err(error) => problems.push(unreadable(path, &error)),
-        }
-    }
+    let mut list = |path: &PathBuf| {
+        files_at(path, forced.is_some()).inspect_err(|error| problems.push(unreadable(path, error))).unwrap_or_default()
+    };
+    let mut files = environment.config_dir().map(&mut list).unwrap_or_default();
+    let named: Vec<PathBuf> = flags.config_paths.iter().flat_map(list).collect();
+    // Flags often name the image's directory too. A file that is read twice would define its services twice.
+    files.retain(|file| !named.iter().any(|other| is_same_file(file, other)));
+    files.extend(named);
+
     let (before, after) = files.split_at(environment.files_before_local_config(&files));
     sources.extend(before.iter().filter_map(|file| read(file, forced, problems)));
     if let Some(text) = &environment.local_config {
@@ -68,12 +71,11 @@ pub(crate) fn read_all(flags: &Flags, problems: &mut Vec<ConfigProblem>) -> Vec<
 pub(crate) fn files(flags: &Flags) -> Vec<PathBuf> {
     // If a path is unreadable, watch the path itself.
     let files = |path: &PathBuf| files_at(path, flags.config_format.is_some()).unwrap_or_else(|_| vec![path.clone()]);
-    paths(flags).flat_map(files).collect()
+    flags.environment.config_dir().into_iter().chain(&flags.config_paths).flat_map(files).collect()
 }
 
-/// The paths that are read, in order.
-fn paths(flags: &Flags) -> impl Iterator<Item = &PathBuf> {
-    flags.environment.config_dir(&flags.config_paths).into_iter().chain(&flags.config_paths)
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
 /// Returns the file itself, or a directory's files in lexical order, non-recursively. Skips hidden files and, unless

@@ -8,6 +8,7 @@
 //! - All connections from one address share one fair-queuing source ([`lictor_rpc::limits::fair_queue`]).
 //! - On shutdown, in-flight requests get [`DRAIN_LIMIT`] to finish. Blocking queries are dropped after that.
 
+mod handshake_log;
 pub(crate) mod read_ahead;
 pub(crate) mod timeouts;
 pub(crate) mod unix;
@@ -26,6 +27,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use futures_util::FutureExt;
+use hyper::ext::ReasonPhrase;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -240,7 +242,7 @@ pub(crate) async fn through(
                     () = tasks.stopping() => {}
                 };
             }
-            Ok(Err(error)) => return tracing::debug!(%error, %peer, "TLS handshake failed"),
+            Ok(Err(error)) => return handshake_log::failed(&error, peer),
             Err(_) => return tracing::debug!(%peer, "TLS handshake timed out"),
         },
     };
@@ -277,13 +279,15 @@ pub(crate) async fn connection(stream: Stream, client: Client, handler: Answers,
             _ => request.map(Body::new),
         };
         request.extensions_mut().insert(ClientAddress(address));
-        source.clone().works(handler.answer(request)).map(Ok::<_, Infallible>)
+        source.clone().works(handler.answer(request)).map(|response| Ok::<_, Infallible>(with_go_reason(response)))
     });
     let ended = match speaks_http2 {
         Ok(false) => {
             let mut http1 = http1::Builder::new();
             // `ReadAhead` detects a client's half-close, so hyper need not.
             http1.half_close(true).timer(timeouts).header_read_timeout(IDLE_LIMIT).max_buf_size(buffer);
+            // Go spells header names so, and some clients compare their bytes, such as nginx's upsync module.
+            http1.title_case_headers(true);
             let mut served = http1.serve_connection(stream, service);
             let pinned = Pin::new(&mut served);
             let ended = drive(pinned, tasks).await;
@@ -317,6 +321,14 @@ pub(crate) async fn connection(stream: Stream, client: Client, handler: Answers,
     if let Err(error) = ended {
         tracing::debug!(%error, "HTTP connection closed with an error");
     }
+}
+
+/// Gives a response the reason phrase of Go's HTTP server, where hyper's differs.
+fn with_go_reason(mut response: Response) -> Response {
+    if response.status() == http::StatusCode::PAYLOAD_TOO_LARGE {
+        response.extensions_mut().insert(ReasonPhrase::from_static(b"Request Entity Too Large"));
+    }
+    response
 }
 
 /// Sends the response to a malformed request, with its cause.

@@ -1,9 +1,10 @@
 //! Certificate signing requests (CSRs): created by agents and sidecars, verified by the leader.
 //!
-//! Only the public key, proven by the self-signature, and the single URI SAN are used. All other fields are ignored,
-//! because the signer sets policy.
+//! Only the public key, proven by the self-signature, the single URI SAN and an agent's request for `localhost` are used.
+//! All other fields are ignored, because the signer sets policy.
 
 use std::fmt;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use rcgen::{CertificateParams, DistinguishedName, SanType, SubjectPublicKeyInfo};
 use rustls_pki_types::CertificateSigningRequestDer;
@@ -23,6 +24,7 @@ use crate::spiffe::{SpiffeError, SpiffeId};
 
 /// Maximum size of a PEM-encoded CSR.
 const MAX_REQUEST_BYTES: usize = 16 * 1024;
+const LOCALHOST: &str = "localhost";
 
 /// Why a CSR is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -75,15 +77,42 @@ impl SigningRequest {
     /// # Errors
     /// Key generation or signing failed.
     pub fn create(id: &SpiffeId) -> Result<Self, CaError> {
+        Self::with_loopback_names(id, false)
+    }
+
+    pub(crate) fn with_loopback_names(id: &SpiffeId, has_them: bool) -> Result<Self, CaError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.subject_alt_names = vec![SanType::URI(id.to_string().try_into()?)];
+        if has_them {
+            params.subject_alt_names.extend(loopback_names()?);
+        }
 
         let key = pki::new_key()?;
         let csr_pem = params.serialize_request(&key)?.pem()?;
 
         Ok(Self { csr_pem, key_pem: pki::key_to_pem(&key) })
     }
+}
+
+/// The names by which a program reaches an agent on its own machine.
+pub(crate) fn loopback_names() -> Result<[SanType; 3], CaError> {
+    Ok([
+        SanType::DnsName(LOCALHOST.try_into()?),
+        SanType::IpAddress(Ipv4Addr::LOCALHOST.into()),
+        SanType::IpAddress(Ipv6Addr::LOCALHOST.into()),
+    ])
+}
+
+/// Whether a CSR names `localhost`.
+pub(crate) fn requests_loopback_names(csr_pem: &str) -> bool {
+    let Ok(der) = CertificateSigningRequestDer::from_pem_slice(csr_pem.as_bytes()) else { return false };
+    let Ok((_, request)) = X509CertificationRequest::from_der(&der) else { return false };
+
+    request.requested_extensions().into_iter().flatten().any(|extension| {
+        matches!(extension, ParsedExtension::SubjectAlternativeName(names)
+            if names.general_names.contains(&GeneralName::DNSName(LOCALHOST)))
+    })
 }
 
 /// The identity that a CSR requests, for the caller to authorize.

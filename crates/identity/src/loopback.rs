@@ -10,7 +10,7 @@
 //! - The seal key and the join token are never replaced: one encrypts existing state, and members hold the other.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -39,7 +39,7 @@ const TOKEN_BYTES: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum LoopbackError {
     /// The directory or a file cannot be used.
-    #[error("cannot use {}: {source}", path.display())]
+    #[error("cannot use {}: {source}; XDG_STATE_HOME selects another directory", path.display())]
     Path {
         /// The directory or file.
         path: PathBuf,
@@ -139,6 +139,40 @@ impl LoopbackMaterial {
             directory,
         })
     }
+
+    /// Generates material that is stored nowhere, so no other agent can share it. Its `directory` is empty.
+    ///
+    /// # Errors
+    /// The datacenter or domain is not valid in a certificate.
+    #[doc(hidden)]
+    pub fn in_memory(datacenter: &str, domain: &str, now: SystemTime, rng: &dyn Rng) -> Result<Self, LoopbackError> {
+        let ca = ServerCa::create(datacenter, domain, now)?;
+        let issued = ca.sign_server(&server_request(datacenter, domain), now)?;
+
+        Ok(Self {
+            directory: PathBuf::new(),
+            server_ca_pem: ca.certificate_pem().to_owned(),
+            server_roots: Roots::from_pem(ca.certificate_pem())?,
+            server: KeyedChain::from_pem(&issued.chain_pem, &issued.key_pem)?,
+            seal_key: SealKey::generate(rng)?,
+            join_token: new_join_token(rng),
+        })
+    }
+}
+
+/// The request for the certificate of a server that clients reach on loopback.
+pub(crate) fn server_request(datacenter: &str, domain: &str) -> ServerCertificateRequest {
+    ServerCertificateRequest {
+        dns_names: vec!["localhost".into()],
+        ip_addresses: vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+        ..ServerCertificateRequest::new(datacenter, domain)
+    }
+}
+
+fn new_join_token(rng: &dyn Rng) -> Zeroizing<String> {
+    let mut bytes = Zeroizing::new([0; TOKEN_BYTES]);
+    rng.fill(bytes.as_mut_slice());
+    Zeroizing::new(crate::pki::hex(bytes.as_slice()))
 }
 
 struct Maker<'a> {
@@ -197,10 +231,7 @@ impl Maker<'_> {
         {
             return Ok((ca.certificate_pem().to_owned(), server));
         }
-        let mut request = ServerCertificateRequest::new(self.datacenter, self.domain);
-        request.dns_names = vec!["localhost".into()];
-        request.ip_addresses = vec![IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
-        let issued = ca.sign_server(&request, self.now)?;
+        let issued = ca.sign_server(&server_request(self.datacenter, self.domain), self.now)?;
         self.write("server.key", &issued.key_pem)?;
         self.write("server.crt", &issued.chain_pem)?;
         let server = KeyedChain::from_pem(&issued.chain_pem, &issued.key_pem)?;
@@ -227,9 +258,7 @@ impl Maker<'_> {
         if let Some(token) = self.read("join.token")? {
             return Ok(Zeroizing::new(token.trim().to_owned()));
         }
-        let mut bytes = Zeroizing::new([0; TOKEN_BYTES]);
-        self.rng.fill(bytes.as_mut_slice());
-        let token = Zeroizing::new(crate::pki::hex(bytes.as_slice()));
+        let token = new_join_token(self.rng);
         self.write("join.token", &token)?;
         Ok(token)
     }

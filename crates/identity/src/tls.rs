@@ -173,6 +173,18 @@ impl Tls {
         Ok(Arc::new(config))
     }
 
+    /// A listener that fails every handshake, for the time until it has a certificate.
+    ///
+    /// # Errors
+    /// As for [`Self::https_server`].
+    #[doc(hidden)]
+    pub fn server_without_certificate(&self) -> Result<Arc<ServerConfig>, TlsError> {
+        let builder = ServerConfig::builder_with_details(self.provider(), self.time());
+        let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
+
+        Ok(Arc::new(builder.with_cert_resolver(Arc::new(rustls::server::ResolvesServerCertUsingSni::new()))))
+    }
+
     fn provider(&self) -> Arc<CryptoProvider> {
         Arc::clone(&self.providers.general)
     }

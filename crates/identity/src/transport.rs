@@ -12,7 +12,7 @@ use std::fmt;
 use std::io;
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
@@ -76,6 +76,7 @@ pub struct RpcMaterial {
     connections_of_one: AtomicUsize,
     mesh_roots_due: OnceLock<Instant>,
     key_exchanges: KeyExchanges,
+    needs_loopback_names: AtomicBool,
 }
 
 impl RpcMaterial {
@@ -91,6 +92,7 @@ impl RpcMaterial {
             connections_of_one,
             mesh_roots_due: OnceLock::new(),
             key_exchanges: KeyExchanges::default(),
+            needs_loopback_names: AtomicBool::new(false),
         })
     }
 
@@ -105,6 +107,21 @@ impl RpcMaterial {
     #[doc(hidden)]
     pub fn expect_mesh_roots(&self) {
         self.mesh_roots_due.get_or_init(|| Instant::now() + MESH_ROOTS_LIMIT);
+    }
+
+    /// Has the agent's future certificates name `localhost` and its addresses, so that they can serve HTTPS.
+    #[doc(hidden)]
+    pub fn request_loopback_names(&self) {
+        self.needs_loopback_names.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes a key and the request for the agent's next certificate.
+    ///
+    /// # Errors
+    /// Key generation or signing failed.
+    #[doc(hidden)]
+    pub fn signing_request(&self, id: &crate::SpiffeId) -> Result<crate::SigningRequest, crate::CaError> {
+        crate::SigningRequest::with_loopback_names(id, self.needs_loopback_names.load(Ordering::Relaxed))
     }
 
     /// The handshakes of accepted connections.

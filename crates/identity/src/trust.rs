@@ -150,18 +150,39 @@ pub fn explain(error: &(dyn Error + 'static)) -> String {
 /// Like [`explain`], for a client whose CAs come from `ca_setting`.
 #[doc(hidden)]
 pub fn explain_for(error: &(dyn Error + 'static), ca_setting: &str) -> String {
-    let tls = error_chain::causes(error).find_map(|mut cause| {
-        // An `io::Error` does not report the error that it wraps as its source.
-        while let Some(inner) = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
-            cause = inner;
-        }
-        cause.downcast_ref::<TlsError>()
-    });
+    let tls = tls_cause(error);
     if let Some(problem) = tls.and_then(missing_trust) {
         return format!("the server's certificate {problem} with {ca_setting}");
     }
 
     tls.and_then(explanation).map_or_else(|| error_chain::format(error), str::to_owned)
+}
+
+/// Describes the error of a TLS server, if it has rejected a client's certificate.
+#[doc(hidden)]
+pub fn explain_client_certificate(error: &(dyn Error + 'static)) -> Option<String> {
+    let TlsError::InvalidCertificate(cause) = tls_cause(error)? else { return None };
+
+    Some(match cause {
+        // rustls exposes this error of its verifier only by name.
+        CertificateError::Other(other) if other.to_string() == "UnsupportedCertVersion" => {
+            "it is X.509 version 1, and version 3 is required: issue it again, and add \
+             -extfile <(echo extendedKeyUsage=clientAuth) to openssl x509 -req"
+                .to_owned()
+        }
+        CertificateError::UnknownIssuer => "it is not signed by the CA in ca_file or ca_path".to_owned(),
+        other => other.to_string(),
+    })
+}
+
+fn tls_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a TlsError> {
+    error_chain::causes(error).find_map(|mut cause| {
+        // An `io::Error` does not report the error that it wraps as its source.
+        while let Some(inner) = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+            cause = inner;
+        }
+        cause.downcast_ref::<TlsError>()
+    })
 }
 
 /// Describes an error that another trusted CA would fix.

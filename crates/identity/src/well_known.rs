@@ -3,14 +3,13 @@
 //! Agents run their usual protocols with these keys, but anyone can sign a server certificate, log in, or unseal the
 //! state. That matches a Consul cluster without TLS.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use rcgen::KeyPair;
 use zeroize::Zeroizing;
 
-use crate::loopback::{LoopbackError, LoopbackMaterial};
+use crate::loopback::{LoopbackError, LoopbackMaterial, server_request};
 use crate::{CaError, KeyedChain, Roots, SealKey, ServerCa, ServerCertificateRequest, pki};
 
 /// The join token of all insecure agents.
@@ -34,12 +33,7 @@ const BACKDATED: Duration = Duration::from_secs(24 * 3600);
 pub fn material(datacenter: &str, domain: &str, now: SystemTime) -> Result<LoopbackMaterial, LoopbackError> {
     let since = now - BACKDATED;
     let ca = ca(since)?;
-    let request = ServerCertificateRequest {
-        dns_names: vec!["localhost".into()],
-        ip_addresses: vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
-        valid_for: LIFETIME,
-        ..ServerCertificateRequest::new(datacenter, domain)
-    };
+    let request = ServerCertificateRequest { valid_for: LIFETIME, ..server_request(datacenter, domain) };
     let issued = ca.sign_server(&request, since)?;
     Ok(LoopbackMaterial {
         directory: PathBuf::new(),

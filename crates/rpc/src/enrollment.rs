@@ -19,7 +19,7 @@ use std::{fmt, io};
 
 use lictor_identity::files::read_any_keyed_chain;
 use lictor_identity::{
-    KeyedChain, MaterialError, RpcMaterial, SigningRequest, SpiffeId, TrustDomain, peer_spiffe_id, renewal_moment,
+    KeyedChain, MaterialError, RpcMaterial, SpiffeId, TrustDomain, peer_spiffe_id, renewal_moment,
 };
 use lictor_runtime::fs::{RealFs, write_whole};
 use lictor_runtime::transport::SharedTransport;
@@ -354,7 +354,7 @@ impl Session {
             cluster_id.clone_from(&hello.cluster_id);
 
             let id = self.agent_id(&hello.trust_domain, &hello.datacenter)?;
-            let request = SigningRequest::create(&id).map_err(|error| error.to_string())?;
+            let request = self.material.signing_request(&id).map_err(|error| error.to_string())?;
             key_pem = Some(request.key_pem);
             let proof = credential(request.csr_pem.as_bytes()).ok_or("the earlier certificate's key cannot sign")?;
 
@@ -488,7 +488,7 @@ impl Session {
         credential: &Credential,
     ) -> Result<KeyedChain, String> {
         let id = peer_spiffe_id(present.certificates()).map_err(|error| error.to_string())?;
-        let request = SigningRequest::create(&id).map_err(|error| error.to_string())?;
+        let request = self.material.signing_request(&id).map_err(|error| error.to_string())?;
         let operation = Operation::SignAgent(request.csr_pem.into_bytes());
 
         let response = tokio::time::timeout(SIGN_LIMIT, in_background(datacenter.operate(credential, operation)))

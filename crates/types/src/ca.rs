@@ -144,7 +144,8 @@ impl CaSettings {
     /// Maximum leaf lifetime, as in Consul.
     const LEAF_SECONDS_MAX: u64 = 8760 * HOUR;
     /// Minimum intermediate lifetime: three agent certificate lifetimes.
-    const INTERMEDIATE_SECONDS_MIN: u64 = 216 * HOUR;
+    #[doc(hidden)]
+    pub const INTERMEDIATE_SECONDS_MIN: u64 = 216 * HOUR;
     /// Maximum root lifetime: 100 years.
     const ROOT_SECONDS_MAX: u64 = 876_000 * HOUR;
 

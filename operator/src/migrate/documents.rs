@@ -1,7 +1,14 @@
 //! Parses a file as `kubectl apply` does, which accepts more than the YAML specification.
 
+use std::borrow::Cow;
+
 use serde_json::Value;
 use serde_saphyr::{Budget, DuplicateKeyPolicy, Error, Options};
+
+/// The values of a release that sets none.
+pub(super) const NO_VALUES: &str = "global: {}";
+/// Limits the comments of a file that get a space, each of which takes another pass of the parser.
+const ADJACENT_COMMENTS_MAX: usize = 200;
 
 /// The documents of a file.
 pub(super) struct Documents {
@@ -13,8 +20,9 @@ pub(super) struct Documents {
 /// Parses YAML documents, or a sequence of JSON values. The error quotes no value: the file may hold a Secret.
 pub(super) fn parse(content: &str) -> Result<Documents, String> {
     // What `helm get values` prints for a release without any.
-    let content =
-        if content.split_whitespace().eq(["USER-SUPPLIED", "VALUES:", "null"]) { "global: {}" } else { content };
+    let content = if content.split_whitespace().eq(["USER-SUPPLIED", "VALUES:", "null"]) { NO_VALUES } else { content };
+    let content = &*with_separate_comments(content);
+
     let parse_yaml = |duplicates| serde_saphyr::from_multiple_with_options(content, options(content, duplicates));
     let error = match parse_yaml(DuplicateKeyPolicy::Error) {
         Ok(values) => return Ok(Documents { values, warning: None }),
@@ -31,6 +39,35 @@ pub(super) fn parse(content: &str) -> Result<Documents, String> {
     }
     let values: Result<_, _> = serde_json::Deserializer::from_str(content).into_iter().collect();
     values.map(|values| Documents { values, warning: None }).map_err(|_| describe(&error, content))
+}
+
+/// Puts a space before each comment that directly follows a quote or a bracket, as in `name: "a"# note`.
+fn with_separate_comments(content: &str) -> Cow<'_, str> {
+    let mut content = Cow::Borrowed(content);
+    if !["\"#", "'#", "]#", "}#"].iter().any(|adjacent| content.contains(adjacent)) {
+        return content;
+    }
+
+    // Only the parser knows which of them are inside a string.
+    for _ in 0..ADJACENT_COMMENTS_MAX {
+        let Some(offset) = rejected_comment(&content) else { break };
+        content.to_mut().insert(offset, ' ');
+    }
+    content
+}
+
+/// The offset of the `#` at which the parser fails, if it follows no space.
+fn rejected_comment(content: &str) -> Option<usize> {
+    let options = options(content, DuplicateKeyPolicy::LastWins);
+    let location = serde_saphyr::from_multiple_with_options::<Value>(content, options).err()?.location()?;
+
+    let lines_before = usize::try_from(location.line()).ok()?.checked_sub(1)?;
+    let line_start: usize = content.split_inclusive('\n').take(lines_before).map(str::len).sum();
+    let (column, character) =
+        content[line_start..].char_indices().nth(usize::try_from(location.column()).ok()?.checked_sub(1)?)?;
+
+    let offset = line_start + column;
+    Some(offset).filter(|_| character == '#' && !content[..offset].ends_with(char::is_whitespace))
 }
 
 /// The parser's default limits suit a configuration file, not a rendered chart or a cluster's dump. These grow with the

@@ -218,6 +218,13 @@ impl Input {
             self.layers.push((at, Layer { source: finding.source.clone(), ..layer }));
             return Ok(());
         }
+        if object["sops"].is_object() {
+            self.skipped
+                .insert(format!("{}: the values that SOPS has encrypted; decrypt the file first", finding.source));
+            if finding.kind.starts_with("ENC[") {
+                return Ok(());
+            }
+        }
         if !is_object(&object) {
             self.others.insert(at, Object::of(&object, finding));
             self.add_unread(&object, finding);

@@ -56,7 +56,10 @@ pub(super) fn is_object(document: &Value) -> bool {
 
 pub(super) fn parse_with(source: &str, bytes: &[u8], filter: Filter) -> Vec<Manifest> {
     let manifest = |object, warning| Manifest { source: source.to_owned(), object, warning };
-    match text::decode(bytes).map_err(|error| error.to_string()).and_then(|text| documents::parse(&text)) {
+    // `helm get values -o json` prints that for a release without any.
+    let parse = |content: &str| documents::parse(if content.trim() == "null" { documents::NO_VALUES } else { content });
+
+    match text::decode(bytes).map_err(|error| error.to_string()).and_then(|content| parse(&content)) {
         Ok(Documents { values, mut warning }) => {
             let documents = values.into_iter().flat_map(flatten).filter(|it| !it.is_null() && filter(it));
             documents.map(|document| manifest(Ok(document), warning.take())).collect()
@@ -67,10 +70,18 @@ pub(super) fn parse_with(source: &str, bytes: &[u8], filter: Filter) -> Vec<Mani
 
 /// The parser limits the depth.
 fn flatten(mut document: Value) -> Vec<Value> {
-    match document.get_mut("items").and_then(Value::as_array_mut) {
-        Some(items) => items.drain(..).flat_map(flatten).collect(),
-        None => vec![document],
+    let api_version = document["apiVersion"].clone();
+    let item_kind = document["kind"].as_str().and_then(|kind| kind.strip_suffix("List")).unwrap_or_default().to_owned();
+    let Some(items) = document.get_mut("items").and_then(Value::as_array_mut) else { return vec![document] };
+
+    // In the API server's own lists, such as a StatefulSetList, the items have no kind.
+    if !item_kind.is_empty() {
+        for item in items.iter_mut().filter_map(Value::as_object_mut) {
+            item.entry("apiVersion").or_insert_with(|| api_version.clone());
+            item.entry("kind").or_insert_with(|| item_kind.as_str().into());
+        }
     }
+    items.drain(..).flat_map(flatten).collect()
 }
 
 fn read_all(paths: &[PathBuf], filter: Filter) -> Result<Vec<Manifest>, ReadError> {

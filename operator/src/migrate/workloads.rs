@@ -98,9 +98,15 @@ pub(super) fn review<'a>(input: &'a Input, meshes: &[Mesh<'_>], findings: &mut [
             for (name, datacenter) in placed_upstreams {
                 meshes[mesh].review_remote(&format!("the upstream {name:?}"), &datacenter, input, finding);
             }
-            for (host, peer) in hosts_at_peers(workload) {
+            for (host, peer) in hosts_with(workload, peer_in) {
                 meshes[mesh].review_remote(&format!("the name {host}"), &target_datacenter(&peer), input, finding);
             }
+        }
+        for (host, partition) in hosts_with(workload, partition_in) {
+            let warning = format!(
+                "the name {host} is in the admin partition {partition:?}, and Lictor has none: peer with that cluster instead"
+            );
+            finding.note(Outcome::Warning, warning);
         }
         review.warnings.into_iter().for_each(|warning| finding.note(Outcome::Warning, warning));
     }
@@ -123,16 +129,32 @@ pub(super) fn review<'a>(input: &'a Input, meshes: &[Mesh<'_>], findings: &mut [
     members
 }
 
-/// The names `SERVICE.virtual.PEER.consul` and `SERVICE.service.PEER.peer.consul` in a pod's spec, each with its peer.
-fn hosts_at_peers(workload: &Workload) -> BTreeSet<(String, String)> {
+/// The host names in a pod's spec from whose labels `select` picks one, each with that label.
+fn hosts_with(workload: &Workload, select: for<'a> fn(&[&'a str]) -> Option<&'a str>) -> BTreeSet<(String, String)> {
     let spec = serde_json::json!(workload.pod.spec).to_string();
     let hosts = spec.split(|letter: char| !letter.is_ascii_alphanumeric() && !"-.".contains(letter));
 
-    let at_peer = |host: &str| match Vec::from_iter(host.split('.'))[..] {
-        [.., "virtual", peer, "consul"] | [.., peer, "peer", "consul"] => Some((host.to_owned(), peer.to_owned())),
-        _ => None,
+    let with_label = |host: &str| {
+        let labels = Vec::from_iter(host.trim_end_matches('.').split('.'));
+        Some((host.to_owned(), select(&labels)?.to_owned()))
     };
-    hosts.filter_map(at_peer).collect()
+    hosts.filter_map(with_label).collect()
+}
+
+/// The peer in `SERVICE.virtual.PEER.consul` or `SERVICE.service.PEER.peer.consul`.
+fn peer_in<'a>(labels: &[&'a str]) -> Option<&'a str> {
+    match labels {
+        [.., "virtual", peer, "consul"] | [.., peer, "peer", "consul"] => Some(peer),
+        _ => None,
+    }
+}
+
+/// The partition in a name such as `SERVICE.virtual.PARTITION.ap.consul`, unless it is the default one.
+fn partition_in<'a>(labels: &[&'a str]) -> Option<&'a str> {
+    let [_, _, qualifiers @ .., "consul"] = labels else { return None };
+    let pair = qualifiers.windows(2).find(|pair| pair[1] == "ap")?;
+
+    Some(pair[0]).filter(|partition| *partition != "default")
 }
 
 /// The upstreams that have a workload's name, where that workload joins under another.

@@ -43,6 +43,8 @@ pub(crate) fn on_behalf_of<F: Future>(peer: PeerIdentity, request: F) -> impl Fu
 struct Counts {
     memory_bytes: Option<u64>,
     watches: usize,
+    /// The watches that are blocking queries.
+    queries: usize,
     /// The weight of all watches.
     total: usize,
     /// The weight of each namespace that has watches.
@@ -136,6 +138,7 @@ impl WatchLimit {
             return Err(Excess::Total(total_max));
         }
         counts.watches += 1;
+        counts.queries += usize::from(weight == QUERY_WEIGHT);
         counts.total += weight;
         if let Some(namespace) = &namespace {
             *counts.namespaces.entry(Arc::clone(namespace)).or_default() += weight;
@@ -177,7 +180,7 @@ impl WatchLimit {
         (total, namespace)
     }
 
-    pub(crate) fn gauges(&self) -> [(&'static str, f64); 6] {
+    pub(crate) fn gauges(&self) -> [(&'static str, f64); 7] {
         let counts = self.counts.lock();
         let (total_max, namespace_max) = self.limits(&counts);
         let load = |weight: usize| weight as f64 / QUERY_WEIGHT as f64;
@@ -186,6 +189,7 @@ impl WatchLimit {
             ("rpc.watches.limit", total_max as f64),
             ("rpc.watches.largest_namespace", load(counts.namespaces.values().max().copied().unwrap_or_default())),
             ("rpc.watches.namespace_limit", namespace_max as f64),
+            ("rpc.queries_blocking", counts.queries as f64),
             ("rpc.streams", counts.streams as f64),
             ("rpc.watches", counts.watches as f64),
         ]
@@ -196,6 +200,7 @@ impl Drop for WatchPermit {
     fn drop(&mut self) {
         let mut counts = self.counts.lock();
         counts.watches -= 1;
+        counts.queries -= usize::from(self.weight == QUERY_WEIGHT);
         counts.total -= self.weight;
         if let Some(namespace) = &self.namespace
             && let Some(count) = counts.namespaces.get_mut(namespace)

@@ -1,4 +1,4 @@
-//! Reproducible tar archives: sorted entries, owned by root, with a fixed timestamp.
+//! Reproducible tar archives: sorted entries with a fixed timestamp, owned by root unless stated otherwise.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -18,7 +18,7 @@ const MTIME: u64 = 946_684_800;
 pub(super) struct Archive(BTreeMap<String, Entry>);
 
 enum Entry {
-    Directory,
+    Directory { mode: u32, owner: u64 },
     File { mode: u32, bytes: Vec<u8> },
     Symlink { target: String },
 }
@@ -30,6 +30,11 @@ impl Archive {
 
     pub(super) fn executable(&mut self, path: &str, bytes: Vec<u8>) {
         self.insert(path, Entry::File { mode: 0o755, bytes });
+    }
+
+    /// `owner` is the ID of both its user and its group.
+    pub(super) fn directory(&mut self, path: &str, mode: u32, owner: u64) {
+        self.insert(path, Entry::Directory { mode, owner });
     }
 
     pub(super) fn symlink(&mut self, path: &str, target: &str) {
@@ -60,7 +65,7 @@ impl Archive {
         let mut builder = Builder::new(Vec::new());
         for (path, entry) in &self.0 {
             let (kind, mode, bytes) = match entry {
-                Entry::Directory => (EntryType::Directory, 0o755, [].as_slice()),
+                Entry::Directory { mode, .. } => (EntryType::Directory, *mode, [].as_slice()),
                 Entry::File { mode, bytes } => (EntryType::Regular, *mode, bytes.as_slice()),
                 Entry::Symlink { .. } => (EntryType::Symlink, 0o777, [].as_slice()),
             };
@@ -69,8 +74,9 @@ impl Archive {
             header.set_mode(mode);
             header.set_size(bytes.len() as u64);
             header.set_mtime(MTIME);
-            header.set_uid(0);
-            header.set_gid(0);
+            let owner = if let Entry::Directory { owner, .. } = entry { *owner } else { 0 };
+            header.set_uid(owner);
+            header.set_gid(owner);
             if let Entry::Symlink { target } = entry {
                 header.set_link_name(target)?;
             }
@@ -85,7 +91,7 @@ impl Archive {
 
     fn insert(&mut self, path: &str, entry: Entry) {
         for (end, _) in path.match_indices('/') {
-            self.0.insert(path[..end].to_owned(), Entry::Directory);
+            self.0.entry(path[..end].to_owned()).or_insert(Entry::Directory { mode: 0o755, owner: 0 });
         }
         self.0.insert(path.to_owned(), entry);
     }

@@ -7,7 +7,14 @@ use super::archive::{Archive, gzip, sha256};
 
 /// The first path at which the agent looks for root certificates.
 const CA_BUNDLE: &str = "etc/ssl/certs/ca-certificates.crt";
-const USER: &str = "65532";
+const USER: u64 = 65532;
+/// The binary whose image stands in for Consul's.
+const AGENT: &str = "lictor";
+/// The default command of Consul's image.
+const AGENT_COMMAND: [&str; 4] = ["agent", "-dev", "-client", "0.0.0.0"];
+/// The ports that Consul's image exposes.
+const AGENT_PORTS: [&str; 8] =
+    ["8300/tcp", "8301/tcp", "8301/udp", "8302/tcp", "8302/udp", "8500/tcp", "8600/tcp", "8600/udp"];
 const CREATED: &str = "1970-01-01T00:00:00Z";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
@@ -105,6 +112,11 @@ fn add_image(archive: &mut Archive, architecture: &str, contents: Contents<'_>, 
     if let Some(roots) = roots {
         files.file(CA_BUNDLE, roots);
     }
+    let mut process = json!({ "User": USER.to_string(), "Entrypoint": [format!("/{name}")] });
+    if name == AGENT {
+        add_consul_layout(&mut files, &mut process);
+    }
+
     let tar = files.to_tar()?;
     let (diff_id, (layer_path, layer)) = match layer {
         Layer::Gzip => {
@@ -120,7 +132,7 @@ fn add_image(archive: &mut Archive, architecture: &str, contents: Contents<'_>, 
         "architecture": architecture,
         "os": "linux",
         "created": CREATED,
-        "config": { "User": USER, "Entrypoint": [format!("/{name}")] },
+        "config": process,
         "rootfs": { "type": "layers", "diff_ids": [diff_id] },
         "history": [{ "created": CREATED, "created_by": "cargo xtask package" }],
     });
@@ -129,6 +141,20 @@ fn add_image(archive: &mut Archive, architecture: &str, contents: Contents<'_>, 
     let (_, mut manifest) = add_blob(archive, MANIFEST_TYPE, encode(&manifest));
     manifest["platform"] = json!({ "architecture": architecture, "os": "linux" });
     Ok(Image { manifest, config_path, layer_path })
+}
+
+/// Adds what users of Consul's image rely on. A pod on Kubernetes has its own arguments and a read-only root, so it uses
+/// none of that. The image declares no volume, which a container runtime would mount into every pod.
+fn add_consul_layout(files: &mut Archive, process: &mut Value) {
+    // A new volume takes its owner from the directory that it covers.
+    files.directory("consul/config", 0o755, USER);
+    files.directory("consul/data", 0o755, USER);
+    files.directory("tmp", 0o1777, 0);
+    files.symlink("bin/consul", "/lictor");
+    files.symlink("bin/lictor", "/lictor");
+
+    process["Cmd"] = json!(AGENT_COMMAND);
+    process["ExposedPorts"] = AGENT_PORTS.iter().map(|port| (*port, json!({}))).collect();
 }
 
 /// Gives `descriptor` the image's name, and completes the OCI layout.
@@ -201,7 +227,9 @@ mod tests {
         let manifest = parse(blob(&parse(&files["index.json"])["manifests"][0]));
         let (config, layer) = (parse(blob(&manifest["config"])), decode(blob(&manifest["layers"][0])));
         assert_eq!(manifest["layers"][0]["mediaType"], media_type);
-        assert_eq!(config["config"], json!({ "User": "65532", "Entrypoint": ["/lictor"] }));
+        let process = ["User", "Entrypoint", "Cmd", "Volumes", "Env"].map(|field| &config["config"][field]);
+        assert_eq!(json!(process), json!(["65532", ["/lictor"], ["agent", "-dev", "-client", "0.0.0.0"], null, null]));
+        assert!(entries(&layer).contains(&("bin/consul".into(), 0o777, b"/lictor".into())));
         assert_eq!(config["rootfs"]["diff_ids"], json!([format!("sha256:{}", sha256(&layer))]));
         assert!(entries(&layer).contains(&("lictor".into(), 0o755, b"ELF".into())));
         assert!(entries(&layer).contains(&(CA_BUNDLE.into(), 0o644, b"PEM".into())));
@@ -227,8 +255,20 @@ mod tests {
             assert_eq!(descriptor["platform"], json!({ "architecture": architecture, "os": "linux" }));
             let manifest = parse(blob(descriptor));
             assert_eq!(parse(blob(&manifest["config"]))["architecture"], architecture);
-            assert_eq!(entries(&gunzip(blob(&manifest["layers"][0]))), [("lictor".into(), 0o755, architecture.into())]);
+            assert!(entries(&gunzip(blob(&manifest["layers"][0]))).contains(&(
+                "lictor".into(),
+                0o755,
+                architecture.into()
+            )));
         }
+    }
+
+    #[test]
+    fn dockerfile_has_the_same_command_and_ports() {
+        let dockerfile = include_str!("../../../Dockerfile");
+
+        assert!(dockerfile.contains(&format!("\nCMD {AGENT_COMMAND:?}\n")));
+        assert!(dockerfile.contains(&format!("\nEXPOSE {}\n", AGENT_PORTS.join(" ").replace("/tcp", ""))));
     }
 
     #[test]

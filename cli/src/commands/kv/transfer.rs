@@ -1,11 +1,14 @@
 //! `lictor kv export` and `import`, in Consul's JSON format.
 
+use std::io::{self, BufWriter, Write};
+
 use bytes::Bytes;
 use clap::Args;
 use lictor_types::KvEntry;
 use lictor_types::json::base64_or_null;
 use serde::{Deserialize, Serialize};
 
+use super::listing::for_each_entry;
 use super::{path_of, without_slash};
 use crate::api::{Api, ApiFlags};
 use crate::input;
@@ -47,18 +50,41 @@ fn text<S: serde::Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::E
     if bytes.is_empty() { serializer.serialize_str("") } else { base64_or_null::serialize(bytes, serializer) }
 }
 
+/// Prints the entries as they arrive, so that a store of any size fits in memory.
 pub(super) async fn export(flags: &ExportFlags) -> Result<Output, Failure> {
+    export_to(flags, BufWriter::new(io::stdout())).await.map(|_| Output::default())
+}
+
+/// After a failure, `out` lacks the end of the array, so no import takes it for complete.
+async fn export_to<W: Write + Send + 'static>(flags: &ExportFlags, out: W) -> Result<W, Failure> {
     let api = Api::connect(&flags.api)?;
     let path = path_of(without_slash(&flags.prefix));
-    let entries: Option<Vec<KvEntry>> =
-        api.find(&path, &[("recurse", "")]).await.map_err(Failure::because("Error querying Consul agent"))?;
-    let exported: Vec<Exported> = entries
-        .unwrap_or_default()
-        .into_iter()
-        .map(|KvEntry { key, flags, value, .. }| Exported { key, flags, value })
-        .collect();
-    // Indent with tabs, to match existing exports under version control.
-    Output::json_indented_by(&exported, "\t")
+
+    let exported = for_each_entry(&api, &path, ExportWriter { out, is_empty: true }, ExportWriter::push).await?;
+    exported.finish().map_err(Failure::because("Error writing the export"))
+}
+
+/// Writes a JSON array entry by entry.
+struct ExportWriter<W> {
+    out: W,
+    is_empty: bool,
+}
+
+impl<W: Write> ExportWriter<W> {
+    fn push(&mut self, KvEntry { key, flags, value, .. }: KvEntry) -> io::Result<()> {
+        // Indent with tabs, to match existing exports under version control.
+        let array = Output::json_indented_by(&[Exported { key, flags, value }], "\t").map_err(io::Error::other)?.bytes;
+        let entry = array.strip_prefix(b"[").and_then(|rest| rest.strip_suffix(b"\n]\n")).unwrap_or(&array);
+
+        self.out.write_all(if std::mem::take(&mut self.is_empty) { b"[" } else { b"," })?;
+        self.out.write_all(entry)
+    }
+
+    fn finish(mut self) -> io::Result<W> {
+        self.out.write_all(if self.is_empty { b"[]\n" } else { b"\n]\n" })?;
+        self.out.flush()?;
+        Ok(self.out)
+    }
 }
 
 pub(super) async fn import(flags: &ImportFlags) -> Result<Output, Failure> {
@@ -105,6 +131,25 @@ mod tests {
         assert_eq!(text, r#"[{"key":"a/b","flags":7,"value":"eA=="},{"key":"c","flags":0,"value":""}]"#);
         let read: Vec<Exported> = serde_json::from_str(&text).unwrap();
         assert_eq!((read[0].value.as_slice(), read[1].value.as_slice()), (&b"x"[..], &b""[..]));
+    }
+
+    #[tokio::test]
+    async fn export_is_one_array_and_an_incomplete_listing_is_an_error() {
+        const TWO: &str = r#"[{"Key":"a","Flags":7,"Value":"eA==","LockIndex":0,"CreateIndex":1,"ModifyIndex":1},
+            {"Key":"b","Flags":7,"Value":"eA==","LockIndex":0,"CreateIndex":1,"ModifyIndex":1}]"#;
+        let fake = Fake::responding(&[
+            ("GET /v1/kv/two?recurse", 200, TWO),
+            ("GET /v1/kv/cut?recurse", 200, TWO.trim_end_matches(']')),
+            ("GET /v1/kv/none?recurse", 404, ""),
+        ])
+        .await;
+        let export =
+            async |prefix: &str| export_to(&ExportFlags { prefix: prefix.into(), api: fake.flags() }, Vec::new()).await;
+
+        let rows = ["a", "b"].map(|key| Exported { key: key.into(), flags: 7, value: b"x".to_vec() });
+        assert_eq!(export("two").await.unwrap(), Output::json_indented_by(&rows, "\t").unwrap().bytes);
+        assert_eq!(export("none").await.unwrap(), b"[]\n");
+        assert!(export("cut").await.is_err());
     }
 
     #[tokio::test]

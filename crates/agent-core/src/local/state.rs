@@ -89,7 +89,7 @@ impl fmt::Display for Job {
 const BATCH_MAX: usize = 64;
 
 impl Job {
-    /// Jobs in one stage are independent. A later stage may depend on an earlier one.
+    /// Adjacent jobs of one stage are independent. A job may depend on an earlier one of another stage.
     pub(super) fn stage(&self) -> u8 {
         match self {
             Self::Node(_) => 0,
@@ -261,14 +261,22 @@ impl LocalState {
         }
     }
 
-    /// Returns the pending catalog writes, ordered by stage.
+    /// Returns the pending catalog writes, in the order in which their stages must run.
     pub(super) fn pending(&self, now: Instant) -> Vec<Job> {
         let mut jobs = Vec::new();
         if !self.node_in_sync {
             jobs.push(Job::Node(self.node_revision));
         }
         let due = |entry: &CheckEntry| !entry.in_sync || entry.deferred_until.is_some_and(|at| at <= now);
-        let mut with_service = Vec::new();
+
+        // A new instance on a failing node would otherwise be passing until the node's check arrives.
+        let has_services = self.services.values().any(|entry| !entry.in_sync);
+        let precedes_services = |entry: &CheckEntry| {
+            has_services && entry.check.service_id.is_empty() && entry.check.status != CheckStatus::Passing
+        };
+        jobs.extend(self.check_jobs(|_, entry| due(entry) && precedes_services(entry)));
+
+        let mut with_service = BTreeSet::new();
         for (id, entry) in self.services.iter().filter(|(_, entry)| !entry.in_sync) {
             let checks = self
                 .checks
@@ -280,15 +288,20 @@ impl LocalState {
         }
         jobs.extend(pending_removals(&self.gone_services).map(Job::ServiceGone));
         jobs.extend(pending_removals(&self.gone_checks).map(Job::CheckGone));
-        let with_service: BTreeSet<CheckId> = with_service.into_iter().collect();
+
+        jobs.extend(self.check_jobs(|id, entry| due(entry) && !precedes_services(entry) && !with_service.contains(id)));
+        jobs
+    }
+
+    /// Returns the writes of the selected checks, in batches with one token each.
+    fn check_jobs(&self, is_selected: impl Fn(&CheckId, &CheckEntry) -> bool) -> Vec<Job> {
         let mut by_token: BTreeMap<&str, Vec<(CheckId, u64)>> = BTreeMap::new();
-        for (id, entry) in self.checks.iter().filter(|(id, entry)| due(entry) && !with_service.contains(id)) {
+        for (id, entry) in self.checks.iter().filter(|(id, entry)| is_selected(id, entry)) {
             by_token.entry(&self.token_of_check(entry).secret).or_default().push((id.clone(), entry.revision));
         }
-        let batches =
-            by_token.into_values().flat_map(|checks| checks.chunks(BATCH_MAX).map(<[_]>::to_vec).collect::<Vec<_>>());
-        jobs.extend(batches.map(Job::Checks));
-        jobs
+
+        let batches = by_token.values().flat_map(|checks| checks.chunks(BATCH_MAX));
+        batches.map(|batch| Job::Checks(batch.to_vec())).collect()
     }
 
     /// Returns the token that syncs a check: its own, else its instance's.
@@ -556,5 +569,19 @@ mod tests {
         assert_eq!(state.to_reap(later(189)), []);
         assert_eq!(state.to_reap(later(190)), ["web".parse().unwrap()]);
         assert_eq!(retained.to_reap(later(3600)), [], "zero disables reaping");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failing_node_check_is_synced_before_a_new_instance() {
+        let now = Instant::now();
+        let mut state = state();
+        let check = CheckDefinition::from_json(&json!({"Name": "disk", "TTL": "10s"})).unwrap();
+        let health = check.to_health_check("disk".parse().unwrap());
+        state.put_check(&"n1".parse().unwrap(), health, check, Credential::default(), false);
+        let order = |state: &LocalState| Vec::from_iter(state.pending(now).iter().map(Job::to_string));
+
+        assert_eq!(order(&state), ["check disk", "service web"]);
+        state.observe(&"disk".parse().unwrap(), CheckStatus::Passing, "", now, DEFER);
+        assert_eq!(order(&state), ["service web", "check disk"]);
     }
 }

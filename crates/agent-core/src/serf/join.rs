@@ -50,6 +50,7 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
     let backoff = Backoff { shortest: BACKOFF_MIN, longest: join.retry_interval };
     let begun = Instant::now();
     let (mut failures, mut joined) = (0, false);
+    let mut has_reached_others = !agent.identity.server || join.retry_join.is_empty();
     loop {
         // A client whose pool has no server still counts as alone.
         let is_joined = !is_alone(&pool).await && (agent.identity.server || pools.hears_a_server().await);
@@ -60,6 +61,10 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
             (failures, joined) = (0, true);
             pools.joined.send_replace(true);
             tokio::time::sleep(LOOK_INTERVAL).await;
+            // Another server may have joined this one first, while those of `retry_join` were not up yet.
+            if !has_reached_others {
+                has_reached_others = attempt(&pools, &join.retry_join).await.is_ok();
+            }
             leave_minority(&pools, &pool, &agent).await;
             continue;
         }
@@ -67,6 +72,7 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
             // The agent may only have reached itself.
             Ok(reached) => {
                 tracing::debug!(reached, "joined members of the gossip pool");
+                has_reached_others = true;
                 pools.joined.send_replace(true);
             }
             Err(error) => {

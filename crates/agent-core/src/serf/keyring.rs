@@ -80,7 +80,7 @@ impl Pools {
         let configured = match &setup.config.encryption {
             GossipEncryption::Key(key) => Some(Keys::both(key.clone())),
             GossipEncryption::Off => Some(Keys::default()),
-            GossipEncryption::ByDefault if setup.on_loopback() => Some(Keys::default()),
+            GossipEncryption::ByDefault if setup.is_plain_by_default() => Some(Keys::default()),
             GossipEncryption::ByDefault => derived.map(|key| Keys::both(GossipKey::new(key.to_string()))),
         };
         if matches!(persisted, (None, None)) {
@@ -216,13 +216,14 @@ async fn fetch_keys(agent: &Agent) -> Vec<GossipKey> {
 }
 
 impl Setup {
-    fn on_loopback(&self) -> bool {
-        self.config.lan.is_none_or(|pool| pool.bind.ip().is_loopback())
+    /// Whether gossip is unencrypted without a configured or a persisted key.
+    fn is_plain_by_default(&self) -> bool {
+        self.is_insecure || self.config.lan.is_none_or(|pool| pool.bind.ip().is_loopback())
     }
 
     /// Whether no key is configured, so that servers derive it and clients fetch it.
     fn has_no_configured_key(&self) -> bool {
-        matches!(self.config.encryption, GossipEncryption::ByDefault) && !self.on_loopback()
+        matches!(self.config.encryption, GossipEncryption::ByDefault) && !self.is_plain_by_default()
     }
 
     /// Returns a pool's keyring file, or `None` if it is not persisted. A client that fetches its keys does so at every

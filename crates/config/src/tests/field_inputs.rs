@@ -7,16 +7,23 @@ const PLAIN: &str = r#"data_dir = "/data" bind_addr = "10.0.0.7" client_addr = "
 #[test]
 fn start_beyond_loopback_offers_init_and_insecure() {
     for (fragment, missing, init) in [
-        ("server = true bootstrap_expect = 1", "seal_key_file", "-server=10.0.0.7 && "),
+        ("server = true bootstrap_expect = 1", "seal_key_file", "-server=10.0.0.7"),
         (
             r#"server = true bootstrap_expect = 3 retry_join = ["10.0.0.8:8301", "10.0.0.7"]"#,
             "cert_file",
-            "-server=10.0.0.7 -server=10.0.0.8 -server=HOST && ",
+            "-server=10.0.0.8 -server=10.0.0.7 -server=HOST",
         ),
-        (r#"node_name = "web" retry_join = ["s1"]"#, "login_token_file", "-server=s1 -client=web && "),
+        (
+            r#"server = true bootstrap_expect = 3 retry_join = ["a", "b", "c"]"#,
+            "cert_file",
+            "-server=a -server=b -server=c",
+        ),
+        (r#"node_name = "web" retry_join = ["s1"]"#, "login_token_file", "-server=s1 -client=web"),
     ] {
         let text = errors(&[PLAIN, fragment]);
-        let init = format!("\n  lictor init -datacenter=dc1 {init}lictor agent FLAGS -config-dir=lictor-config/");
+        let init = format!(
+            "\n  lictor init -datacenter=dc1 {init} -data-dir='/data' && lictor agent FLAGS -config-dir=lictor-config/"
+        );
         assert!(text.contains(missing) && text.contains(&init), "{text}");
         assert!(text.ends_with("\n  lictor agent FLAGS -insecure"), "{text}");
 
@@ -33,6 +40,32 @@ fn insecure_mode_keeps_explicit_acls_gossip_key_and_https_files() {
     let config = load(&[PLAIN, more]).unwrap();
     assert!(config.acl.enabled && !config.acl.default_allow && config.gossip.is_encrypted());
     assert_eq!((config.https_tls.cert_file, config.rpc_tls), (Some("/cert".into()), TlsFiles::default()));
+}
+
+#[test]
+fn insecure_mode_names_the_guards_that_it_turns_off() {
+    let guards = |fragment: &str| {
+        let config = load(&[PLAIN, "insecure = true", fragment]).unwrap();
+        config.warnings.into_iter().filter(|warning| warning.contains("turns off verify_")).count()
+    };
+
+    assert_eq!((guards(r#"ca_file = "/ca" verify_incoming = true"#), guards("")), (3, 0));
+}
+
+#[test]
+fn bootstrap_agrees_with_an_expectation_of_one_or_none() {
+    for expect in ["bootstrap_expect = 0", "bootstrap_expect = 1"] {
+        assert_eq!(load(&[LOOPBACK, "server = true bootstrap = true", expect]).unwrap().bootstrap_expect, 1);
+    }
+}
+
+#[test]
+fn short_lifetime_of_the_intermediate_is_raised_with_a_warning() {
+    let config =
+        load(&[LOOPBACK, r#"connect { ca_config { intermediate_cert_ttl = "3h" leaf_cert_ttl = "1h" } }"#]).unwrap();
+
+    assert_eq!(config.mesh_authority.unwrap().intermediate_seconds(), 216 * 3600);
+    assert!(config.warnings.iter().any(|warning| warning.contains("intermediate_cert_ttl is raised")));
 }
 
 #[test]

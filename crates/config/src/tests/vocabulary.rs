@@ -91,7 +91,7 @@ fn ignored_key_matching_actual_behaviour_is_not_reported() {
         (config.ignored.len(), config.warnings.iter().filter(|it| it.contains("has no effect")).count())
     };
     assert_eq!(
-        (warnings_for("auto_encrypt { tls = false }"), warnings_for("auto_encrypt { tls = true }")),
+        (warnings_for("auto_encrypt { allow_tls = false }"), warnings_for("auto_encrypt { allow_tls = true }")),
         ((0, 0), (1, 1))
     );
     let verified = warnings_for("tls { internal_rpc { verify_incoming = true verify_server_hostname = true } }");

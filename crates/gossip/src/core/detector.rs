@@ -137,6 +137,20 @@ impl Core {
         Ping { sequence, node, source: Some(self.config.address), source_node: &self.config.name }
     }
 
+    /// Pings `address` by the local member's name, which only a member of that name acknowledges. It ends like a join
+    /// with the returned ID, which has reached one member or none, but exchanges no state.
+    pub(crate) fn ping_namesake(&mut self, now: Duration, address: SocketAddr, within: Duration) -> u64 {
+        self.pass(now);
+        self.next_exchange += 1;
+        let number = self.next_exchange;
+        let sequence = self.next_sequence();
+
+        let mut ping = Vec::new();
+        self.own_ping(sequence, &self.config.name).encode(&mut ping);
+        self.open_exchange(address, ping, within, Purpose::Namesake(number, sequence));
+        number
+    }
+
     /// Handles a direct probe timeout by sending indirect probes and a TCP probe.
     pub(super) fn probe_timed_out(&mut self, sequence: u32) {
         let Some(Probe { target, sent, .. }) = self.probe_of(sequence).copied() else { return };

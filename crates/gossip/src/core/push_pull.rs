@@ -36,6 +36,8 @@ pub(super) enum Purpose {
     Rejoin,
     /// Fallback probe of a member that did not ack over UDP.
     Probe(u32),
+    /// The search with this ID for a member with the local name, by a ping with this sequence number.
+    Namesake(u64, u32),
 }
 
 /// An attempt to join.
@@ -158,6 +160,10 @@ impl Core {
             }
             return;
         }
+        if let Purpose::Namesake(number, sequence) = purpose {
+            let reached = usize::from(result.is_ok_and(|bytes| self.is_ack(&bytes, sequence)));
+            return self.emit(Event::Joined { join: number, reached, failures: Vec::new() });
+        }
         let joining = matches!(purpose, Purpose::Join(..) | Purpose::Rejoin);
         let ignore_old = match purpose {
             Purpose::Join(number, _) => self.joins.get(&number).is_some_and(|join| join.ignore_old),
@@ -189,7 +195,7 @@ impl Core {
                 }
             }
             // Handled above.
-            Purpose::Probe(_) => {}
+            Purpose::Probe(_) | Purpose::Namesake(..) => {}
         }
     }
 
@@ -252,6 +258,10 @@ impl Core {
             kind::PING => {
                 let ping = Ping::decode(body)?;
                 if !ping.node.is_empty() && ping.node != self.config.name {
+                    return Ok(None);
+                }
+                // A member with several addresses has reached itself in its search for a namesake.
+                if ping.source == Some(self.config.address) && ping.source_node == self.config.name {
                     return Ok(None);
                 }
                 let mut response = Vec::new();

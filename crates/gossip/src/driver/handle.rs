@@ -212,6 +212,13 @@ impl Gossip {
         }
     }
 
+    /// Whether a member with the local name responds at `address` within the timeout.
+    #[doc(hidden)]
+    pub async fn has_namesake_at(&self, address: SocketAddr, within: Duration) -> bool {
+        let event = self.until(move |core, now| Ok(Wait::Join(core.ping_namesake(now, address, within)))).await;
+        matches!(event, Ok(Event::Joined { reached: 1, .. }))
+    }
+
     /// Leaves gracefully and waits for the broadcast. The member's tasks keep running until they are stopped.
     ///
     /// # Errors

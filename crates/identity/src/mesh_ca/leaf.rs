@@ -25,6 +25,7 @@ pub(super) struct LeafNames {
     pub(super) common_name: String,
     pub(super) uri: String,
     pub(super) hosts: Vec<String>,
+    pub(super) has_loopback_names: bool,
 }
 
 impl LeafNames {
@@ -32,6 +33,9 @@ impl LeafNames {
         let mut names = vec![SanType::URI(self.uri.as_str().try_into()?)];
         for host in &self.hosts {
             names.push(SanType::DnsName(host.as_str().try_into()?));
+        }
+        if self.has_loopback_names {
+            names.extend(csr::loopback_names()?);
         }
 
         Ok(names)
@@ -82,10 +86,13 @@ impl MeshCa {
             }));
         }
 
-        // Only the key comes from the CSR. Every name comes from what the caller has authorised.
+        // Only the key comes from the CSR. Every name but those of loopback comes from what the caller has authorised.
         let key = csr::verified_key(csr_pem, authorised)?;
         let hosts = hosts.iter().filter(|host| self.may_name(host)).cloned().collect();
-        let names = LeafNames { common_name: authorised.common_name(), uri: authorised.to_string(), hosts };
+        // An agent may add these, as with Consul's `auto_encrypt`. Only on request, because an issuer may forbid them.
+        let has_loopback_names = matches!(authorised, SpiffeId::Client { .. }) && csr::requests_loopback_names(csr_pem);
+        let names =
+            LeafNames { common_name: authorised.common_name(), uri: authorised.to_string(), hosts, has_loopback_names };
 
         self.issue(&key, names, lifetime, now, rng)
     }

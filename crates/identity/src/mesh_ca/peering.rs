@@ -48,7 +48,8 @@ impl MeshCa {
         let not_ours = || SignError::NotOurs { trust_domain: self.trust_domain.to_string(), id: requester.to_string() };
         let uri =
             requester.mesh_gateway().filter(|_| *requester.trust_domain() == self.trust_domain).ok_or_else(not_ours)?;
-        let names = LeafNames { common_name: requester.common_name(), uri, hosts: Vec::new() };
+        let names =
+            LeafNames { common_name: requester.common_name(), uri, hosts: Vec::new(), has_loopback_names: false };
         self.issue(&csr::verified_key(csr_pem, requester)?, names, lifetime, now, rng)
     }
 
@@ -64,8 +65,12 @@ impl MeshCa {
         rng: &dyn Rng,
     ) -> Result<(LeafChain, Zeroizing<String>), SignError> {
         let id = SpiffeId::Server { trust_domain: self.trust_domain.clone(), datacenter };
-        let names =
-            LeafNames { common_name: id.common_name(), uri: id.to_string(), hosts: vec![server_name.to_owned()] };
+        let names = LeafNames {
+            common_name: id.common_name(),
+            uri: id.to_string(),
+            hosts: vec![server_name.to_owned()],
+            has_loopback_names: false,
+        };
         let key = seal.peering_key()?;
         Ok((self.issue(&key, names, LEAF_LIFETIME, now, rng)?, pki::key_to_pem(&key)))
     }

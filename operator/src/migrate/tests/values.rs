@@ -130,3 +130,26 @@ fn restriction_is_converted_or_closes() {
     assert_eq!(spec["gateways"]["mesh"]["parameters"]["service"]["loadBalancerSourceRanges"], json!(["10.0.0.0/8"]));
     assert_eq!(spec["sync"]["toCatalog"]["namespaceSelector"]["matchExpressions"][0]["values"], json!(["shop"]));
 }
+
+#[test]
+fn extra_config_is_converted_by_its_keys_and_the_charts_variables() {
+    let with = |config: &str| convert(&format!("server: {{extraConfig: '{config}'}}"));
+
+    let (spec, _) = with(r#"{"dns_config": {"service_ttl": {"vault": "5s"}}}"#);
+    assert!(spec["servers"]["extraConfig"].as_str().unwrap().contains("vault"));
+    assert!(with(r#"{"connect": {"ca_provider": "vault"}}"#).1.contains("spec.meshIssuerRef"));
+
+    let (spec, file) = with(r#"{"telemetry": {"statsd_address": "HOST_IP:8125"}}"#);
+    assert!(spec["servers"]["extraConfig"].is_null() && file.contains("has HOST_IP"), "{file}");
+}
+
+#[test]
+fn store_with_tls_is_warned_of_its_new_ca() {
+    let (_, file) = convert("{global: {tls: {enabled: true}}, connectInject: {enabled: false}}");
+    assert!(file.contains("spec.tls.caSecretName"), "{file}");
+}
+
+#[test]
+fn json_of_a_release_without_values_gives_the_charts_defaults() {
+    assert_eq!(convert("null\n"), convert("global: {}"));
+}

@@ -307,3 +307,34 @@ fn empty_datacenter_gets_no_label_of_consuls_servers() {
 
     assert!(!spec.to_string().contains("role") && file.contains("server.extraLabels"), "{file}");
 }
+
+#[test]
+fn what_kubectl_reads_is_checked() {
+    let pod =
+        "{metadata: {annotations: {consul.hashicorp.com/connect-inject: 'true'}}, spec: {containers: [{name: a}]}}";
+    let item = format!("{{metadata: {{name: web}}, spec: {{template: {pod}}}}}");
+    assert_worst(
+        &format!("{{apiVersion: apps/v1, kind: StatefulSetList, items: [{item}]}}"),
+        Works,
+        "joins the mesh as web",
+    );
+
+    let commented = format!(
+        "apiVersion: 'apps/v1'# a\nkind: Deployment\nmetadata: {{name: web, labels: {{é: \"'#b\"}}}}# b\nspec:\n  template: {pod}# c\n"
+    );
+    assert_worst(&commented, Works, "joins the mesh as web");
+}
+
+#[test]
+fn encrypted_manifest_and_partition_are_named() {
+    let secret = "{apiVersion: v1, kind: Secret, metadata: {name: a}, data: {a: 'ENC[x]'}, sops: {version: '3'}}";
+    for manifest in [secret.to_owned(), secret.replace("Secret", "'ENC[y]'")] {
+        assert!(report(&manifest).skipped.iter().any(|line| line.contains("SOPS")), "{manifest}");
+    }
+
+    let calling =
+        |host: &str| meshed("web", "", "").replace("name: main", &format!("name: main, args: ['http://{host}']"));
+    assert_worst(&calling("cart.virtual.sales.ap.consul"), Warning, "partition \"sales\"");
+    assert_worst(&calling("cart.service.shop.ns.sales.ap.dc1.dc.consul"), Warning, "partition \"sales\"");
+    assert_worst(&calling("cart.virtual.default.ap.consul"), Works, "joins the mesh");
+}

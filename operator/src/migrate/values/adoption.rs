@@ -48,6 +48,11 @@ pub(super) fn convert(values: &mut Conversion, release: Option<&str>, namespace:
                 .map(Value::from),
         );
         values.try_set("global.tls", "spec.tls.extraNames", json!(names));
+
+        let message = "the datacenter begins with a CA of its own, which Consul's clients do not trust. The adoption \
+                       replaces it only if the release has the key of Consul's CA. Otherwise, name a Secret with that CA \
+                       in spec.tls.caSecretName";
+        values.note(Warning, "global.tls.enabled", message);
     }
 
     let message = format!(

@@ -10,6 +10,8 @@ use crate::migrate::Outcome::{Refused, Unsupported, Warning};
 
 /// Configuration with one of these words must not go into a ConfigMap, or into the output.
 const SECRET_WORDS: [&str; 5] = ["token", "secret", "private", "password", "encrypt"];
+/// The words that the chart replaces in the configuration of servers and of clients.
+const SUBSTITUTED: [&str; 3] = ["HOST_IP", "POD_IP", "HOSTNAME"];
 /// The blocks whose keys are converted one by one, so that a secret does not take a restriction with it.
 const BLOCKS: [&str; 3] = ["acl", "http_config", "limits"];
 
@@ -74,10 +76,18 @@ fn convert(values: &mut Conversion, config: Map<String, Value>, from: &str, to: 
             if value != own && value != json!([]) {
                 values.note(Unsupported, &key, FEDERATION);
             }
-        } else if content.contains("vault") || content.contains("aws-pca") {
+        } else if field.eq_ignore_ascii_case("connect") && (content.contains("vault") || content.contains("aws-pca")) {
             values.note(Unsupported, &key, "set the issuer by spec.meshIssuerRef or 'lictor connect ca set-config'");
         } else if SECRET_WORDS.iter().any(|word| content.contains(word)) {
             values.note(Warning, &key, "is left out, because it may hold a secret: see spec.configSecretName");
+        } else if let Some(word) =
+            SUBSTITUTED.iter().find(|word| variables.is_empty() && value.to_string().contains(*word))
+        {
+            values.note(
+                Unsupported,
+                &key,
+                format!("has {word}, which the chart replaces in each pod: write a fixed value or a Service's name"),
+            );
         } else {
             let mut extended = converted.clone();
             *field.split('.').fold(&mut extended, child) = value;
