@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
-use lictor_tests::{Agent, TestCluster, consul, eventually, skipped};
+use lictor_tests::{Agent, TestCluster, consul, eventually, holds, skipped};
 use serde_json::Value;
 
 use crate::{server, succeed};
@@ -201,6 +201,7 @@ async fn client_without_encrypt_goes_on_with_its_keyring() {
     let join = format!("-retry-join={}", server.address);
     let mut first = client(directory.path(), "c1", "c1", &[key, &join]);
     logs(&first, "joined the LAN gossip pool").await;
+    eventually("the stored key", START_LIMIT, || holds(directory.path().join("c1/serf/joined.keyring").exists())).await;
     first.terminate();
     fs::remove_dir_all(directory.path().join("c1-machine")).expect("its log");
 

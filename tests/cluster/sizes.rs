@@ -120,7 +120,8 @@ async fn large_listing_is_streamed_from_one_state() {
     }
 
     // In a full run, this exceeds the size of a response that the CLI holds in memory.
-    let exported: Vec<Value> = serde_json::from_str(&run_cli(&cluster.client, &["kv", "export", "tree"])).expect("JSON");
+    let exported: Vec<Value> =
+        serde_json::from_str(&run_cli(&cluster.client, &["kv", "export", "tree"])).expect("JSON");
     assert_eq!(exported.len(), count);
 }
 

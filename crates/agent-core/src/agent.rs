@@ -245,7 +245,7 @@ pub fn write_node_id(directory: &Path, fs: &dyn Fs, id: &str) -> io::Result<()> 
 }
 
 fn persisted_node_id_or(directory: &Path, fs: &dyn Fs, first: impl FnOnce() -> String) -> io::Result<String> {
-    fs.create_dir_all(directory).map_err(|error| unusable(directory, &error))?;
+    fs.create_dir_all(directory)?;
     let path = directory.join(NODE_ID_FILE);
 
     match fs.open(&path, Open::Existing).and_then(|file| fs::read_all(&*file)) {
@@ -259,15 +259,11 @@ fn persisted_node_id_or(directory: &Path, fs: &dyn Fs, first: impl FnOnce() -> S
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let id = first();
-            fs::write_whole(fs, &path, id.as_bytes()).map_err(|error| unusable(&path, &error))?;
+            fs::write_whole(fs, &path, id.as_bytes())?;
             Ok(id)
         }
-        Err(error) => Err(unusable(&path, &error)),
+        Err(error) => Err(error),
     }
-}
-
-fn unusable(path: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("cannot use {}: {error}", path.display()))
 }
 
 #[cfg(test)]

@@ -83,6 +83,8 @@ pub use node_id::{derived_node_id, uuid_of};
 pub use pod_query::PodQuery;
 pub use registration::sidecar::SidecarPorts;
 pub use registration::{CheckDefinition, ConnectDefinition, ServiceDefinition};
+#[doc(hidden)]
+pub use security::JOINED_KEY_FILE;
 pub use security::START_COMMAND;
 pub use sockaddr::HostAddress;
 pub use telemetry::Telemetry;

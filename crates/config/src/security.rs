@@ -17,8 +17,9 @@ const DISABLED_GUARDS: [(&str, &str); 3] = [
     ("verify_outgoing", "this agent accepts a server without a certificate of your CA"),
     ("verify_server_hostname", "any agent can act as a server"),
 ];
-/// The stored keys of the LAN gossip pool, in the data directory.
-const LAN_KEYRING: &str = "serf/local.keyring";
+/// The file under `serf` in the data directory with the configured gossip key that an insecure agent last joined with.
+#[doc(hidden)]
+pub const JOINED_KEY_FILE: &str = "joined.keyring";
 
 /// Rejects insecure settings, or warns about them if the user chose them explicitly.
 pub(crate) fn safety(keys: &mut Keys<'_>, config: &mut Config) {
@@ -82,8 +83,8 @@ fn insecure(keys: &mut Keys<'_>, config: &mut Config) {
     config.rpc_tls = TlsFiles::default();
 
     // As in Consul, an agent that once had `encrypt` goes on with its keyring.
-    let has_keyring =
-        config.gossip.keyring_file && config.data_dir.as_ref().is_some_and(|data| data.join(LAN_KEYRING).exists());
+    let is_stored = |file: &&str| config.data_dir.as_ref().is_some_and(|data| data.join("serf").join(file).exists());
+    let has_keyring = config.gossip.keyring_file && ["local.keyring", JOINED_KEY_FILE].iter().any(is_stored);
     if matches!(config.gossip.encryption, GossipEncryption::ByDefault) && !has_keyring {
         config.gossip.encryption = GossipEncryption::Off;
     }

@@ -18,9 +18,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use lictor_identity::files::read_any_keyed_chain;
-use lictor_identity::{
-    KeyedChain, MaterialError, RpcMaterial, SpiffeId, TrustDomain, peer_spiffe_id, renewal_moment,
-};
+use lictor_identity::{KeyedChain, MaterialError, RpcMaterial, SpiffeId, TrustDomain, peer_spiffe_id, renewal_moment};
 use lictor_runtime::fs::{RealFs, write_whole};
 use lictor_runtime::transport::SharedTransport;
 use lictor_runtime::{Backoff, Clock, Rng};

@@ -220,7 +220,7 @@ impl Fs for RealFs {
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(with_owner(path))
     }
 
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
@@ -230,13 +230,14 @@ impl Fs for RealFs {
             .create(how != Open::Existing)
             .truncate(how == Open::Empty)
             .mode(0o600)
-            .open(path)?;
+            .open(path)
+            .map_err(with_owner(path))?;
         Ok(Arc::new(RealFile(file)))
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(path)? {
+        for entry in fs::read_dir(path).map_err(with_owner(path))? {
             let name = entry?.file_name().into_string().map_err(|name| {
                 io::Error::new(io::ErrorKind::InvalidData, format!("the file name {} is not UTF-8", name.display()))
             })?;
@@ -247,7 +248,7 @@ impl Fs for RealFs {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        fs::rename(from, to).map_err(with_owner(to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -259,7 +260,8 @@ impl Fs for RealFs {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
-        let file = fs::OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+        let file = fs::OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path);
+        let file = file.map_err(with_owner(path))?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(file)),
             Err(fs::TryLockError::WouldBlock) => {
@@ -279,6 +281,29 @@ impl Fs for RealFs {
 
     fn noted(&self, name: &str) -> io::Result<Vec<u8>> {
         read_all(&RealFile(open_own(&Path::new(MEMORY).join(name), false)?))
+    }
+}
+
+/// Adds to a denial whose file it is, because an earlier start as root, or a container's volume, is the usual cause.
+fn with_owner(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| {
+        if error.kind() != io::ErrorKind::PermissionDenied {
+            return error;
+        }
+
+        // A path that is missing or out of reach is denied by a directory above it.
+        let owned = path.ancestors().find_map(|path| Some((path, fs::metadata(path).ok()?.uid())));
+        let user = rustix::process::geteuid().as_raw();
+        let cause = match owned {
+            Some((path, owner)) if owner != user => {
+                format!(
+                    "{} belongs to the user {owner}; give it to the user {user}, as whom this process runs",
+                    path.display()
+                )
+            }
+            _ => format!("check the mode of {}", path.display()),
+        };
+        io::Error::new(error.kind(), format!("{error}: {cause}"))
     }
 }
 

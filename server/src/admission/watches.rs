@@ -189,9 +189,9 @@ impl WatchLimit {
             ("rpc.watches.limit", total_max as f64),
             ("rpc.watches.largest_namespace", load(counts.namespaces.values().max().copied().unwrap_or_default())),
             ("rpc.watches.namespace_limit", namespace_max as f64),
-            ("rpc.queries_blocking", counts.queries as f64),
             ("rpc.streams", counts.streams as f64),
             ("rpc.watches", counts.watches as f64),
+            ("rpc.queries_blocking", counts.queries as f64),
         ]
     }
 }
@@ -233,7 +233,7 @@ mod tests {
         (permits, datacenter.watches.reject(&watch().err().unwrap()))
     }
 
-    fn gauges(datacenter: &ServerDatacenter) -> [usize; 6] {
+    fn gauges(datacenter: &ServerDatacenter) -> [usize; 7] {
         datacenter.watches.gauges().map(|(_, value)| value as usize)
     }
 

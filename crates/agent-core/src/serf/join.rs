@@ -58,6 +58,9 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
             if failures > 0 || !joined {
                 tracing::info!("joined the LAN gossip pool");
             }
+            if !joined {
+                pools.persist_joined_key().await;
+            }
             (failures, joined) = (0, true);
             pools.joined.send_replace(true);
             tokio::time::sleep(LOOK_INTERVAL).await;

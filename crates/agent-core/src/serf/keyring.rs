@@ -4,17 +4,17 @@
 //! a key from the datacenter's seal key and clients fetch it over mTLS, so gossip is encrypted by default. Fetched keys
 //! may be rotated, so they are fetched again at every start and whenever the agent is alone in its pool. A server that
 //! missed a rotation, for example because its data directory is new, takes the rotated keys of both pools from the
-//! leader.
+//! leader. An insecure agent has no such key, so without a configured one it uses that with which it last joined.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_config::{GossipEncryption, GossipKey};
+use lictor_config::{GossipEncryption, GossipKey, JOINED_KEY_FILE};
 use lictor_gossip::keyring::KeyError;
 use lictor_gossip::{Gossip, Keyring};
-use lictor_runtime::fs::{Open, read_all};
+use lictor_runtime::fs::{Open, read_all, write_whole};
 use lictor_runtime::{Backoff, Rng};
 use lictor_types::rpc::{Operation, Report};
 use zeroize::Zeroizing;
@@ -80,6 +80,10 @@ impl Pools {
         let configured = match &setup.config.encryption {
             GossipEncryption::Key(key) => Some(Keys::both(key.clone())),
             GossipEncryption::Off => Some(Keys::default()),
+            GossipEncryption::ByDefault if setup.is_insecure => {
+                let keys = setup.read_keys(setup.joined_key_file())?.unwrap_or_default();
+                Some(Keys { lan: keys.clone(), wan: keys })
+            }
             GossipEncryption::ByDefault if setup.is_plain_by_default() => Some(Keys::default()),
             GossipEncryption::ByDefault => derived.map(|key| Keys::both(GossipKey::new(key.to_string()))),
         };
@@ -99,6 +103,22 @@ impl Pools {
         );
         let wan = wan.or_else(|| Some(configured?.wan)).unwrap_or_else(|| lan.clone());
         Ok(Some(Keys { lan, wan }))
+    }
+
+    /// Persists the configured key of an insecure agent, once it has joined others with it. Unlike a keyring, it does not
+    /// override a key that is configured later.
+    pub(super) async fn persist_joined_key(&self) {
+        let Some(setup) = &self.setup else { return };
+        let (GossipEncryption::Key(key), Some(path)) = (&setup.config.encryption, setup.joined_key_file()) else {
+            return;
+        };
+
+        let content = Zeroizing::new(format!("[{:?}]", key.expose()));
+        let files = Arc::clone(&setup.files);
+        let written = tokio::task::spawn_blocking(move || write_whole(&*files, &path, content.as_bytes())).await;
+        if let Err(error) = written.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            tracing::warn!(%error, "failed to persist the gossip key; a restart needs encrypt");
+        }
     }
 
     /// Fetches the keys from the servers, retrying until it succeeds, and starts the pools.
@@ -236,7 +256,16 @@ impl Setup {
 
     /// Reads a pool's keyring file, if it exists.
     fn persisted_keys(&self, kind: PoolKind) -> Result<Option<Vec<GossipKey>>, KeysError> {
-        let Some(path) = self.keyring_file(kind) else { return Ok(None) };
+        self.read_keys(self.keyring_file(kind))
+    }
+
+    fn joined_key_file(&self) -> Option<PathBuf> {
+        let directory = self.data_dir.as_ref().filter(|_| self.is_insecure && self.config.keyring_file)?;
+        Some(directory.join(JOINED_KEY_FILE))
+    }
+
+    fn read_keys(&self, path: Option<PathBuf>) -> Result<Option<Vec<GossipKey>>, KeysError> {
+        let Some(path) = path else { return Ok(None) };
         let wrong = |reason: String| KeysError::File { path: path.display().to_string(), reason };
         let file = match self.files.open(&path, Open::Existing) {
             Ok(file) => file,
