@@ -249,11 +249,11 @@ mod tests {
         let ((bank, error), stream) = (fill(datacenter, Some("bank")), datacenter.watches.open_stream());
         assert_eq!((bank.len(), is_server_full(&error)), (2, true));
         assert!(error.text.contains("limit of 8") && error.text.contains("(limits.max_watches"), "{error}");
-        assert_eq!(gauges(datacenter), [8, 8, 6, 6, 1, 8]);
+        assert_eq!(gauges(datacenter), [8, 8, 6, 6, 1, 8, 8]);
         let watches = &datacenter.watches;
         assert_eq!((watches.over_namespace.total(), watches.over_total.total()), (1, 1));
         drop((shop, bank, stream));
-        assert_eq!(gauges(datacenter), [0, 8, 0, 6, 0, 0]);
+        assert_eq!(gauges(datacenter), [0, 8, 0, 6, 0, 0, 0]);
         assert!(watches.counts.lock().namespaces.is_empty());
         assert_eq!(fill(datacenter, None).0.len(), 8, "a caller that is no pod has no namespace limit");
         for (setting, expected) in [(3, 3), (0, 8), (100, 8)] {
@@ -270,7 +270,7 @@ mod tests {
         let _query = datacenter.watches.admit_blocking_query(&anonymous).unwrap();
         let subscriptions: Vec<_> =
             std::iter::from_fn(|| datacenter.watches.admit_subscription(None, &anonymous).ok()).collect();
-        assert_eq!((subscriptions.len(), gauges(datacenter)), (16, [3, 3, 0, 3, 0, 17]));
+        assert_eq!((subscriptions.len(), gauges(datacenter)), (16, [3, 3, 0, 3, 0, 17, 1]));
     }
 
     #[tokio::test(start_paused = true)]

@@ -508,7 +508,7 @@ mod tests {
         };
         let jobs = state.pending(now);
         assert_eq!(sizes(&jobs), [64, 6, 30]);
-        assert_eq!(jobs[2].pieces().len(), 6);
+        assert_eq!(jobs[1].pieces().len(), 6);
         sync_all(&mut state, now);
         assert_eq!(state.pending(now), []);
     }

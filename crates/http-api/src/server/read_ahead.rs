@@ -17,7 +17,7 @@ use super::closing_response;
 /// Chunk size for reading ahead.
 const PIECE_BYTES: usize = 512;
 /// The start of hyper's own response to oversized or too many headers.
-const TOO_LARGE: &[u8] = b"HTTP/1.1 431 Request Header Fields Too Large\r\nconnection: close\r\ncontent-length: 0\r\n";
+const TOO_LARGE: &[u8] = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\nContent-Length: 0\r\n";
 /// The other statuses with which hyper rejects a request.
 const MALFORMED: [&str; 2] = ["400 Bad Request", "414 URI Too Long"];
 /// hyper's default header limit. Any other value makes it allocate on every request.
@@ -99,7 +99,7 @@ impl<S: AsyncRead + Unpin> ReadAhead<S> {
         }
         let Some(rest) = bytes.strip_prefix(b"HTTP/1.1 ").filter(|rest| rest.starts_with(b"4")) else { return false };
         // The handlers' responses start with other headers.
-        let is_empty = |rest: &[u8]| rest.starts_with(b"\r\nconnection: close\r\ncontent-length: 0\r\n");
+        let is_empty = |rest: &[u8]| rest.starts_with(b"\r\nConnection: close\r\nContent-Length: 0\r\n");
         self.withheld = MALFORMED.into_iter().find(|status| rest.strip_prefix(status.as_bytes()).is_some_and(is_empty));
         let is_rejection = bytes.starts_with(TOO_LARGE);
         if is_rejection {

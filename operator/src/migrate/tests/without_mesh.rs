@@ -311,7 +311,7 @@ fn empty_datacenter_gets_no_label_of_consuls_servers() {
 #[test]
 fn what_kubectl_reads_is_checked() {
     let pod =
-        "{metadata: {annotations: {consul.hashicorp.com/connect-inject: 'true'}}, spec: {containers: [{name: a}]}}";
+        "{metadata: {annotations: {consul.hashicorp.com/connect-inject: 'true'}}, spec: {containers: [{name: web}]}}";
     let item = format!("{{metadata: {{name: web}}, spec: {{template: {pod}}}}}");
     assert_worst(
         &format!("{{apiVersion: apps/v1, kind: StatefulSetList, items: [{item}]}}"),
