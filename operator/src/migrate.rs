@@ -32,6 +32,8 @@ pub use cluster::{read_cluster, read_cluster_of};
 pub use release::owned_definitions;
 #[doc(hidden)]
 pub use sources::read_documents;
+#[doc(hidden)]
+pub use sources::read_values;
 pub use sources::{parse, read_files, read_paths};
 pub use template::pod_of;
 #[doc(hidden)]

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lictor_agent_core::serf::PoolKind;
+use lictor_types::member::READ_REPLICA_TAG;
 use lictor_types::rpc::{Credential, Operation, Probe, Report, Request, RequestBody, Response, ServerAddress};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -110,7 +111,8 @@ pub async fn find_cluster(
         let gossiped: Vec<String> = others.filter_map(|member| server_address(&member)).collect();
         let mut addresses: BTreeSet<String> = datacenter.peers.all_behind(&join).await.into_iter().collect();
         addresses.extend(gossiped.iter().cloned());
-        let probes = probe_all(&datacenter, &addresses, &mut warnings).await;
+        let mut probes = probe_all(&datacenter, &addresses, &mut warnings).await;
+        discount_released_servers(&datacenter, &mut probes);
 
         let servers = Servers::new(&own, &probes);
         if servers.ids() != responders {
@@ -155,6 +157,20 @@ pub async fn find_cluster(
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     probe.send_modify(|probe| probe.initialized = true);
+}
+
+/// Takes the servers that must not be counted out of their own probes, which those before 0.7.0 do not do themselves.
+fn discount_released_servers(datacenter: &ServerDatacenter, probes: &mut [(String, Probe)]) {
+    let members = datacenter.members.servers();
+    let is_replica =
+        |id: &str| members.iter().any(|member| member.id == id && member.tags.contains_key(READ_REPLICA_TAG));
+
+    for (_, probe) in probes.iter_mut().filter(|(_, probe)| probe.bootstrap_expect == 0) {
+        // The peers of a server of the operator are the operator's too.
+        if is_replica(&probe.server.id) || datacenter.options.only_joins {
+            probe.found.retain(|server| server.id != probe.server.id);
+        }
+    }
 }
 
 /// Joins the gossip pool of the responding servers that are not in this one's. They learn of this server only from
@@ -219,6 +235,10 @@ fn awaited(own: &Probe, probes: &[(String, Probe)], gossiped: &[String]) -> &'st
         Some(_) if !all_responded(gossiped, probes) => {
             "cannot bootstrap: a server known to gossip does not respond; restart it or, if it is a Consul server, \
              stop it"
+        }
+        Some(_) => {
+            "cannot bootstrap yet: the servers report different sets of servers; check that all reach each other, and \
+             give each one of 0.6.0 or earlier the same bootstrap_expect"
         }
         None if servers.have_different_expectations() => {
             "cannot bootstrap: the servers have different values of bootstrap_expect; set the same value on all"

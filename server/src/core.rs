@@ -352,9 +352,14 @@ async fn follow_cluster(
         if let Some(cluster) = store.cluster()
             && cluster.seal_key_id != datacenter.seal.id()
         {
+            let fix = if lictor_identity::well_known::is_seal_key_id(&cluster.seal_key_id) {
+                "it was created with -insecure, and cannot become secure in place. Start it with -insecure again, save \
+                 its keys with `lictor kv export`, and import them into a cluster with empty data directories"
+            } else {
+                "give every server of the datacenter the same seal_key_file"
+            };
             let reason = format!(
-                "this cluster's secrets are sealed with the key {}, but this server has the key {}: give every server of \
-                 the datacenter the same seal_key_file",
+                "this cluster's secrets are sealed with the key {}, but this server has the key {}: {fix}",
                 cluster.seal_key_id,
                 datacenter.seal.id()
             );

@@ -168,6 +168,7 @@ async fn clone_leaves_the_registrations_of_its_original_alone_until_that_stops()
     let join = format!("-retry-join={}", server.address);
     let mut original = client(home, "c1", "original", &[&join, "-hcl=service { name = \"web\" }"]);
     until_registered(&server, "web", &original, START_LIMIT).await;
+    eventually("its address is stored", START_LIMIT, || holds(home.join("original/last-address").exists())).await;
     assert!(
         Command::new("cp").arg("-a").args([home.join("original"), home.join("clone")]).status().expect("cp").success()
     );
@@ -176,6 +177,8 @@ async fn clone_leaves_the_registrations_of_its_original_alone_until_that_stops()
     logs(&clone, "another live agent has this node name and ID").await;
     let (_, meta) = server.client().get_json::<Value>("/v1/catalog/node/c1", &[]).await.expect("the node");
     clone.terminate();
+    // The catalog alone names the original now.
+    fs::remove_file(home.join("clone/last-address")).expect("the copied address");
     clone.start();
 
     let unchanged = [("index", &*meta.index.to_string()), ("wait", &format!("{}s", OBSERVED_FOR.as_secs()))];

@@ -126,7 +126,7 @@ fn is_in_namespace(test: &str) -> bool {
 fn choices(error: &str) -> Vec<Vec<String>> {
     let commands = |paragraph: &str| {
         let lines =
-            paragraph.lines().filter_map(|line| line.strip_prefix("  ")).filter(|line| line.starts_with("consul "));
+            paragraph.lines().filter_map(|line| line.strip_prefix("  ")).filter(|line| line.contains("consul "));
         Vec::from_iter(lines.map(|line| line.replacen("=HOST", "=192.0.2.8", 1).replacen("=HOST", "=192.0.2.9", 1)))
     };
 
@@ -237,6 +237,7 @@ fn deployment_guide_reaches_the_secure_mode_by_the_steps_of_its_errors() {
         if !admin.directory.path().join(file).exists() {
             admin.run(&format!("{prefix}{}", steps[0])).expect("the first step");
         }
+        assert_eq!(admin.run(&format!("stat -c %a {file}")).expect("its mode").trim(), "600", "{file} is a secret");
         machine.copy_from(&admin, file);
         machine.start(&steps[1]).expect("the second step");
     };

@@ -24,10 +24,15 @@ const DOCKER: Package = Package {
 const COMPOSE_VERSION: &str = "5.5.1";
 
 /// How users start HashiCorp's image: the flags of `docker run`, the command, and what a write without a token prints.
-const USES: [(&str, &str, &str); 7] = [
+const USES: [(&str, &str, &str); 8] = [
     ("-e LICTOR_INSECURE=true", "agent -server -bootstrap", "Success"),
     ("-e LICTOR_INSECURE=true -v new:/consul/data", "agent -server -bootstrap", "Success"),
     ("-e LICTOR_INSECURE=true", "consul agent -server -bootstrap -data-dir=/tmp/consul", "Success"),
+    (
+        r#"-e LICTOR_INSECURE=true -e CONSUL_LOCAL_CONFIG='{"data_dir": "/opt/consul"}' -v other:/consul/data"#,
+        "agent -server -bootstrap",
+        "Success",
+    ),
     ("--entrypoint consul", "agent -dev", "Success"),
     ("--read-only --user 1000", "", "Success"),
     ("-v $PWD/acl:/consul/config", "agent -dev -config-dir=/consul/config", "Permission denied"),

@@ -495,7 +495,7 @@ fn banner(config: &Config, identity: &AgentIdentity, listeners: &Listeners) -> V
         ),
         ("Cluster Addr", format!("{} (LAN: {lan}, WAN: {wan})", identity.address)),
         ("Gossip Encryption", config.gossip.is_encrypted().to_string()),
-        ("Auto-Encrypt-TLS", "false".to_owned()),
+        ("Auto-Encrypt-TLS", lictor_agent::client::serves_login_certificate(config).to_string()),
         ("ACL Enabled", config.acl.enabled.to_string()),
         ("ACL Default Policy", policy.to_owned()),
         ("HTTPS TLS", format!("Verify Incoming: {}", config.https_tls.verify_incoming)),

@@ -76,7 +76,7 @@ pub(super) fn run(command: MigrateCommand) -> Result<Output, Failure> {
 }
 
 fn values(flags: &ValuesFlags) -> Result<Output, Failure> {
-    let documents = match migrate::read_documents(&flags.filename) {
+    let documents = match migrate::read_values(&flags.filename) {
         // The conversion says what it looks for.
         Err(migrate::ReadError::Empty) => Vec::new(),
         read => read.map_err(|error| Failure::of(&error))?,

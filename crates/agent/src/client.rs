@@ -300,10 +300,16 @@ async fn open_pools(
     Ok(())
 }
 
-/// Offers the login's certificate to a TLS listener without files, which the configuration opens only for `auto_encrypt`.
-fn own_certificate(config: &Config, material: &Arc<RpcMaterial>) -> Option<OwnCertificate> {
+/// Whether a client has a TLS listener without files, which the configuration opens only for `auto_encrypt`.
+#[doc(hidden)]
+pub fn serves_login_certificate(config: &Config) -> bool {
     let listeners = [(config.ports.https, &config.https_tls), (config.ports.grpc_tls, &config.grpc_tls)];
-    if listeners.iter().all(|(port, files)| port.is_none() || files.cert_file.is_some()) {
+    !config.server && listeners.iter().any(|(port, files)| port.is_some() && files.cert_file.is_none())
+}
+
+/// Offers the login's certificate to the TLS listeners, if one needs it.
+fn own_certificate(config: &Config, material: &Arc<RpcMaterial>) -> Option<OwnCertificate> {
+    if !serves_login_certificate(config) {
         return None;
     }
 

@@ -3,8 +3,9 @@
 //!
 //! Precedence follows the image. `CONSUL_LOCAL_CONFIG` sorts among the files of the configuration directory. Addresses
 //! and directories override all files, and flags override them. The image's configuration directory is read before
-//! any other path, and its data directory applies only if no other is configured.
+//! any other path, and its data directory overrides that of a file only if it is a volume.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
@@ -79,6 +80,23 @@ impl Environment {
         Some(source(IMAGE_DATA_DIR, "data_dir", directory.display().to_string()))
     }
 
+    /// Returns the source that keeps the data on the image's volume although a file names `of_files`, as Consul's image
+    /// does. The data would otherwise be lost with the container. A directory that has an agent's data stays in use.
+    pub(crate) fn volume_instead_of(&self, of_files: &Path, warnings: &mut Vec<String>) -> Option<Source> {
+        let volume = self.image_data_dir.as_deref().filter(|directory| is_mount_point(directory))?;
+        let has_data = ["node-id", "raft"].iter().any(|name| of_files.join(name).exists());
+        if has_data || of_files.starts_with(volume) {
+            return None;
+        }
+
+        warnings.push(format!(
+            "data_dir {} has no effect: as in Consul's image, the volume at {IMAGE_DATA_DIR} holds the data unless \
+             -data-dir or {DATA_DIR} names another directory",
+            of_files.display()
+        ));
+        self.before_files()
+    }
+
     /// Returns the directory, if any, that is read before the paths in the flags.
     pub(crate) fn config_dir(&self) -> Option<&PathBuf> {
         self.config_dir.as_ref().or(self.image_config_dir.as_ref())
@@ -110,6 +128,11 @@ impl Environment {
         ];
         sources.into_iter().flatten().collect()
     }
+}
+
+fn is_mount_point(directory: &Path) -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    device(directory).zip(directory.parent().and_then(device)).is_some_and(|(own, parent)| own != parent)
 }
 
 fn source(name: &str, key: &str, value: String) -> Source {

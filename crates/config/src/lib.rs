@@ -608,7 +608,7 @@ impl Config {
     pub fn load_extended(flags: &Flags, host: &Host) -> Result<(Self, Extensions), ConfigErrors> {
         let mut problems = Vec::new();
         let mut warnings = Vec::new();
-        let sources = source::read_all(flags, &mut problems);
+        let sources = source::read_all(flags, &mut warnings, &mut problems);
         let all_read = problems.is_empty();
         let mut merged = serde_json::Map::new();
         let mut ignored = Vec::new();

@@ -81,7 +81,7 @@ fn with_a_seal_key() -> String {
 fn with_a_join_token() -> String {
     format!(
         "A join token replaces auto_encrypt. Create one for all clients on a server, with a management token, and copy \
-         the file to each client:\n  lictor join-token create -reusable > join.token\nThen add that one key to the \
+         the file to each client:\n  (umask 077; lictor join-token create -reusable > join.token)\nThen add that one key to the \
          configuration, or start each client with it:\n  {START_COMMAND} -login-token-file=join.token"
     )
 }

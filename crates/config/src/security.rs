@@ -72,7 +72,7 @@ pub(crate) fn safety(keys: &mut Keys<'_>, config: &mut Config) {
 fn insecure(keys: &mut Keys<'_>, config: &mut Config) {
     if config.rpc_tls.ca.is_some() {
         keys.warnings
-            .push(format!("{INSECURE_WARNING}; start without it to see the steps to a secure cluster with your CA"));
+            .push(format!("{INSECURE_WARNING}; a secure cluster with your CA needs empty data directories; start without it to see the steps"));
         for (guard, effect) in DISABLED_GUARDS {
             keys.warnings.push(format!("-insecure turns off {guard} for RPC and Raft: {effect}"));
         }

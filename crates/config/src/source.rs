@@ -27,7 +27,7 @@ enum Format {
 }
 
 /// Reads all sources in Consul's order of increasing precedence: files and directories, flags, then fragments.
-pub(crate) fn read_all(flags: &Flags, problems: &mut Vec<ConfigProblem>) -> Vec<Source> {
+pub(crate) fn read_all(flags: &Flags, warnings: &mut Vec<String>, problems: &mut Vec<ConfigProblem>) -> Vec<Source> {
     let forced = match flags.config_format.as_deref() {
         None => None,
         Some("hcl") => Some(Format::Hcl),
@@ -59,6 +59,13 @@ pub(crate) fn read_all(flags: &Flags, problems: &mut Vec<ConfigProblem>) -> Vec<
         sources.extend(parse(LOCAL_CONFIG.into(), text, Format::Json, problems));
     }
     sources.extend(after.iter().filter_map(|file| read(file, forced, problems)));
+
+    let of_files = sources.iter().rev().find_map(|source| source.root.get("data_dir")?.as_str().map(PathBuf::from));
+    let is_overridden = flags.dev || flags.data_dir.is_some() || environment.data_dir.is_some();
+    if let Some(of_files) = of_files.filter(|_| !is_overridden) {
+        sources.extend(environment.volume_instead_of(&of_files, warnings));
+    }
+
     sources.extend(environment.after_files());
     sources.push(of_flags);
     for (position, fragment) in flags.fragments.iter().enumerate() {

@@ -45,6 +45,12 @@ pub fn material(datacenter: &str, domain: &str, now: SystemTime) -> Result<Loopb
     })
 }
 
+/// Whether `id` is that of the insecure servers' seal key.
+#[doc(hidden)]
+pub fn is_seal_key_id(id: &str) -> bool {
+    SealKey::from_bytes(SEAL_KEY).is_ok_and(|key| key.id() == id)
+}
+
 /// Each agent signs its own copy of the CA certificate. Verification uses only its name and key.
 fn ca(now: SystemTime) -> Result<ServerCa, CaError> {
     let key = KeyPair::try_from([PKCS8_HEADER.as_slice(), CA_SEED].concat())?;

@@ -295,12 +295,15 @@ fn with_owner(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
         let owned = path.ancestors().find_map(|path| Some((path, fs::metadata(path).ok()?.uid())));
         let user = rustix::process::geteuid().as_raw();
         let cause = match owned {
-            Some((path, owner)) if owner != user => {
-                format!(
-                    "{} belongs to the user {owner}; give it to the user {user}, as whom this process runs",
-                    path.display()
-                )
+            Some((existing, owner)) if owner != user && existing == path => {
+                format!("{} belongs to the user {owner}; give it to the user {user}", path.display())
             }
+            // That directory may be /var/lib, which must keep its owner.
+            Some((existing, owner)) if owner != user => format!(
+                "{} belongs to the user {owner}; the user {user} needs a directory of its own for {}",
+                existing.display(),
+                path.display()
+            ),
             _ => format!("check the mode of {}", path.display()),
         };
         io::Error::new(error.kind(), format!("{error}: {cause}"))

@@ -5,8 +5,6 @@ use std::borrow::Cow;
 use serde_json::Value;
 use serde_saphyr::{Budget, DuplicateKeyPolicy, Error, Options};
 
-/// The values of a release that sets none.
-pub(super) const NO_VALUES: &str = "global: {}";
 /// Limits the comments of a file that get a space, each of which takes another pass of the parser.
 const ADJACENT_COMMENTS_MAX: usize = 200;
 
@@ -20,7 +18,8 @@ pub(super) struct Documents {
 /// Parses YAML documents, or a sequence of JSON values. The error quotes no value: the file may hold a Secret.
 pub(super) fn parse(content: &str) -> Result<Documents, String> {
     // What `helm get values` prints for a release without any.
-    let content = if content.split_whitespace().eq(["USER-SUPPLIED", "VALUES:", "null"]) { NO_VALUES } else { content };
+    let content =
+        if content.split_whitespace().eq(["USER-SUPPLIED", "VALUES:", "null"]) { "global: {}" } else { content };
     let content = &*with_separate_comments(content);
 
     let parse_yaml = |duplicates| serde_saphyr::from_multiple_with_options(content, options(content, duplicates));

@@ -15,6 +15,8 @@ const DEPTH_MAX: usize = 32;
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 /// The extensions of files from which other tools make manifests or values.
 const TEMPLATES: [&str; 9] = ["tf", "tftpl", "tpl", "tmpl", "gotmpl", "template", "j2", "jsonnet", "cue"];
+/// What `helm get values -o json` prints for a release without any. Such a file is read as this string.
+pub(super) const NULL_FILE: &str = "null";
 
 /// Selects documents. A template is passed as null.
 type Filter = fn(&Value) -> bool;
@@ -50,14 +52,26 @@ pub fn read_documents(paths: &[PathBuf]) -> Result<Vec<Manifest>, ReadError> {
     if manifests.iter().all(is_skipped) { Err(ReadError::Empty) } else { Ok(manifests) }
 }
 
+/// Like [`read_documents`], whatever the documents are.
+///
+/// # Errors
+/// A path cannot be read, or there is no document in any.
+#[doc(hidden)]
+pub fn read_values(paths: &[PathBuf]) -> Result<Vec<Manifest>, ReadError> {
+    read_all(paths, |_| true)
+}
+
 pub(super) fn is_object(document: &Value) -> bool {
     document["apiVersion"].is_string() && document["kind"].is_string()
 }
 
 pub(super) fn parse_with(source: &str, bytes: &[u8], filter: Filter) -> Vec<Manifest> {
     let manifest = |object, warning| Manifest { source: source.to_owned(), object, warning };
-    // `helm get values -o json` prints that for a release without any.
-    let parse = |content: &str| documents::parse(if content.trim() == "null" { documents::NO_VALUES } else { content });
+    let parse = |content: &str| match content.trim() {
+        // Other empty documents are dropped, but this one may be the values of a release.
+        NULL_FILE => Ok(Documents { values: vec![NULL_FILE.into()], warning: None }),
+        _ => documents::parse(content),
+    };
 
     match text::decode(bytes).map_err(|error| error.to_string()).and_then(|content| parse(&content)) {
         Ok(Documents { values, mut warning }) => {

@@ -99,6 +99,12 @@ fn replace(documents: &[Manifest], purpose: Purpose) -> Result<Replacement, Stri
 
 /// Also returns a finding for each file that has given nothing, and each document that was not understood.
 fn read(mut documents: Vec<Manifest>) -> Result<(Vec<Layer>, Vec<Finding>), String> {
+    for object in documents.iter_mut().filter_map(|document| document.object.as_mut().ok()) {
+        if *object == super::sources::NULL_FILE {
+            *object = json!({ "global": {} });
+        }
+    }
+
     let mut used = assemble::apply_patches(&mut documents);
     used.extend(resolve_references(&mut documents));
 

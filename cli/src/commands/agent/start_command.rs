@@ -27,7 +27,10 @@ pub(in crate::commands) fn fill_in(errors: &ConfigErrors, arguments: &[String]) 
         (Vec::from_iter(arguments.iter().map(|argument| quoted(argument))).join(" "), "")
     };
 
-    let parts = message.split(START_COMMAND).map(|part| part.replace("\n  lictor ", &format!("\n  {program} ")));
+    let rename = |part: &str| {
+        part.replace("\n  lictor ", &format!("\n  {program} ")).replace("; lictor ", &format!("; {program} "))
+    };
+    let parts = message.split(START_COMMAND).map(rename);
     format!("{}{note}", Vec::from_iter(parts).join(&line))
 }
 

@@ -15,8 +15,12 @@ use crate::output::Failure;
 
 const FAILED: &str = "Error querying Consul agent";
 const RECURSE: [(&str, &str); 1] = [("recurse", "")];
-/// Chunks of the response that wait for the parser.
-const CHUNKS_MAX: usize = 16;
+/// Chunks of the response that wait for the parser while it keeps up.
+const CHUNKS_USUAL: usize = 16;
+/// The same while it is stalled, for example by a pager. The agent closes a connection that is not read, so the download
+/// then goes on with one chunk per [`STALL_INTERVAL`].
+const CHUNKS_MAX: usize = 4096;
+const STALL_INTERVAL: Duration = Duration::from_millis(250);
 /// Idle timeout between two chunks.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
@@ -51,6 +55,8 @@ pub(super) async fn for_each_entry<S: Send + 'static>(
     loop {
         let chunk = tokio::time::timeout(SILENCE_LIMIT, reply.next()).await.map_err(Failure::because(FAILED))?;
         let Some(chunk) = chunk.map_err(Failure::because(FAILED))? else { break };
+
+        drop(tokio::time::timeout(STALL_INTERVAL, sender.reserve_many(CHUNKS_MAX - CHUNKS_USUAL)).await);
         // The parser has failed, and its error follows.
         if sender.send(chunk).await.is_err() {
             break;

@@ -52,7 +52,7 @@ fn text<S: serde::Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::E
 
 /// Prints the entries as they arrive, so that a store of any size fits in memory.
 pub(super) async fn export(flags: &ExportFlags) -> Result<Output, Failure> {
-    export_to(flags, BufWriter::new(io::stdout())).await.map(|_| Output::default())
+    export_to(flags, BufWriter::new(UntilClosed(io::stdout()))).await.map(|_| Output::default())
 }
 
 /// After a failure, `out` lacks the end of the array, so no import takes it for complete.
@@ -62,6 +62,25 @@ async fn export_to<W: Write + Send + 'static>(flags: &ExportFlags, out: W) -> Re
 
     let exported = for_each_entry(&api, &path, ExportWriter { out, is_empty: true }, ExportWriter::push).await?;
     exported.finish().map_err(Failure::because("Error writing the export"))
+}
+
+/// Discards the output once its reader has closed the pipe, as `head` does. That is not a failure.
+struct UntilClosed<W>(W);
+
+impl<W: Write> Write for UntilClosed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.0.write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(bytes.len()),
+            result => result,
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match self.0.flush() {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            result => result,
+        }
+    }
 }
 
 /// Writes a JSON array entry by entry.

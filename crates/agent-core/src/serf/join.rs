@@ -47,6 +47,11 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
         fatal.send_replace(Some(gave_up(&join.retry_join, join_timeout)));
         return;
     };
+    // A server's key is the cluster's, also while it is alone. A client's is proven by its first join.
+    if agent.identity.server {
+        pools.persist_joined_key().await;
+    }
+
     let backoff = Backoff { shortest: BACKOFF_MIN, longest: join.retry_interval };
     let begun = Instant::now();
     let (mut failures, mut joined) = (0, false);
@@ -58,7 +63,7 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
             if failures > 0 || !joined {
                 tracing::info!("joined the LAN gossip pool");
             }
-            if !joined {
+            if !joined && !agent.identity.server {
                 pools.persist_joined_key().await;
             }
             (failures, joined) = (0, true);

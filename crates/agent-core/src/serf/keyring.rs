@@ -105,8 +105,8 @@ impl Pools {
         Ok(Some(Keys { lan, wan }))
     }
 
-    /// Persists the configured key of an insecure agent, once it has joined others with it. Unlike a keyring, it does not
-    /// override a key that is configured later.
+    /// Persists the configured key of an insecure agent. Unlike a keyring, it does not override a key that is configured
+    /// later.
     pub(super) async fn persist_joined_key(&self) {
         let Some(setup) = &self.setup else { return };
         let (GossipEncryption::Key(key), Some(path)) = (&setup.config.encryption, setup.joined_key_file()) else {

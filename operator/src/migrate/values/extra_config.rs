@@ -86,7 +86,7 @@ fn convert(values: &mut Conversion, config: Map<String, Value>, from: &str, to: 
             values.note(
                 Unsupported,
                 &key,
-                format!("has {word}, which the chart replaces in each pod: write a fixed value or a Service's name"),
+                format!("is left out, because it has {word}, which the chart replaces in each pod: write a fixed value or a Service's name"),
             );
         } else {
             let mut extended = converted.clone();
