@@ -42,7 +42,7 @@ async fn listener(tasks: &Tasks) -> (String, mpsc::Receiver<String>) {
 fn is_complete(request: &str) -> bool {
     let Some((head, body)) = request.split_once("\r\n\r\n") else { return false };
     let head = head.to_ascii_lowercase();
-    let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: ")?.parse::<usize>().ok());
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
     length.is_some_and(|length| body.len() >= length)
 }
 
@@ -91,7 +91,7 @@ async fn watches_invoke_script_and_http_handlers_and_follow_reload() {
     let received = received.await.expect("the HTTP handler is called");
     let head = received.to_ascii_lowercase();
     assert!(received.starts_with("PUT /hook HTTP/1.1\r\n") && head.contains("x-own: yes"), "{received}");
-    assert!(head.contains("X-Consul-Index: ") && head.contains("Content-Type: application/json"), "{received}");
+    assert!(head.contains("x-consul-index: ") && head.contains("content-type: application/json"), "{received}");
     std::fs::write(&config, watches("second")).expect("a file");
     let sent = Command::new("kill").arg("-HUP").arg(agent.process_id().to_string()).status().expect("kill");
     assert!(sent.success());
