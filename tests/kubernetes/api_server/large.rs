@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::NAMESPACE;
 use crate::harness::Outcome;
-use crate::manifests::{API, Workload};
+use crate::manifests::{API, SYSTEM, Workload};
 use crate::{Fixture, plugin, seconds};
 
 const PODS: usize = 5000;
@@ -22,6 +22,12 @@ while grep -s RssAnon "/proc/$!/status"; do sleep 0.02; done"#;
 
 pub(super) fn doctor_stays_small(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
+
+    // The seeds' proxy is gone, and an operator without an API server admits one pod in two seconds.
+    let unset = ["KUBERNETES_SERVICE_HOST-", "KUBERNETES_SERVICE_PORT-"];
+    harness.kubectl(&["set", "env", "deployment/lictor-operator", "-n", SYSTEM, unset[0], unset[1]])?;
+    harness.wait_for_rollouts(SYSTEM, &["deployment/lictor-operator"])?;
+
     let file = harness.write("large-pod.json", &pod().to_string())?;
     harness.run(seconds(900), &["sh", "-c", CREATE, &file, &PODS.to_string(), NAMESPACE])?;
 
