@@ -326,11 +326,7 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let material = ServerMaterial::load(&config, state_base.as_deref(), clock.now(), &*rng)?;
     let (fs, data) = data_location(&config);
-    let directory = Arc::new(DataDirectory::open_as(Arc::clone(&fs), &data.join("raft"), server_id(&config)?, &*rng)?);
-    if let Some(data_dir) = &config.data_dir {
-        consul_data::warn_if_present(data_dir);
-        consul_data::publish_server_id(data_dir, &directory.server_id().to_string());
-    }
+    let directory = open_data_directory(&config, &fs, &data, &*rng)?;
     recover::at_the_start(&directory, &*fs, &data, &*clock, &*rng)?;
     let trust = Arc::new(RpcTrust::new(material.roots, &config.datacenter, config.dns.domain.trim_end_matches('.'))?);
     let expiries = Expiries::default();
@@ -414,6 +410,21 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     let listeners = crate::peering::open_listeners(&core.datacenter, &agent, own, resolver, tasks).await?;
     let tasks = tasks.clone();
     Ok(Server { agent, doors: listeners, rpc, material: rpc_material, rpc_files, config_entries, core, tasks })
+}
+
+fn open_data_directory(
+    config: &Config,
+    fs: &Arc<dyn Fs>,
+    data: &Path,
+    rng: &dyn Rng,
+) -> Result<Arc<DataDirectory>, StartError> {
+    let directory = DataDirectory::open_as(Arc::clone(fs), &data.join("raft"), server_id(config)?, rng)?;
+
+    if let Some(data_dir) = &config.data_dir {
+        consul_data::warn_if_present(data_dir);
+        consul_data::publish_server_id(data_dir, &directory.server_id().to_string());
+    }
+    Ok(Arc::new(directory))
 }
 
 async fn sweep_query_caches(published: Arc<lictor_state::published::Published>) {
