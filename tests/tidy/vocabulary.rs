@@ -76,6 +76,7 @@ const FROZEN_IN: &[(&str, &[&str])] = &[
         "told:",
         &[
             "crates/agent-core/src/listener_tls.rs",
+            "crates/agent/src/client.rs",
             "crates/gossip/src/",
             "crates/rpc/src/testing/datacenter.rs",
             "server/src/boot.rs",
