@@ -16,8 +16,6 @@ updates:
     ignore:
       # An update needs the full simulation and the upgrade tests: see RELEASING.md.
       - dependency-name: "openraft*"
-      # A stub in third-party/ (decision 0014).
-      - dependency-name: base2histogram
 
   - package-ecosystem: github-actions
     directories: [/, /.github/actions/setup]

@@ -9,8 +9,8 @@ use openraft_rt_tokio::TokioRuntime;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-/// Added to the library's relative timeouts. It abandons a heartbeat after one heartbeat interval and a vote after the
-/// shortest election timeout, which is less than one slow fsync or round trip, and has no setting for either. The
+/// Added to the library's relative timeouts. It warns of a heartbeat after one heartbeat interval and of a vote after
+/// the shortest election timeout, which is less than one slow fsync or round trip, and has no setting for either. The
 /// network layer enforces [`super::timeouts::Timeouts::rpc`] instead.
 const TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
 

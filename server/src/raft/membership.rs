@@ -70,7 +70,7 @@ impl Consensus {
             }
             Err(RaftError::APIError(RaftInitializeError::NotAllowed(_))) => Err(InitializeError::AlreadyInitialized),
             Err(RaftError::APIError(RaftInitializeError::NotInMembers(_))) => Err(InitializeError::NotAMember),
-            Err(RaftError::Fatal(error)) => Err(InitializeError::Fatal(error.to_string())),
+            Err(error) => Err(InitializeError::Fatal(error.to_string())),
         }
     }
 

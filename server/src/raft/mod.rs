@@ -84,9 +84,9 @@ use throttle::Throttle;
 use timeouts::Timeouts;
 use types::{LogId, Types};
 
-/// The log target at which the library prints a debug dump for every failed heartbeat. Subscribers should drop its
+/// The log target at which the library reports failed heartbeats. Subscribers should drop its
 /// warnings: this module logs an unreachable peer once, with the cause.
-pub const HEARTBEAT_LOG_TARGET: &str = "openraft::core::heartbeat::worker";
+pub const HEARTBEAT_LOG_TARGET: &str = "openraft::core::heartbeat::failure_log";
 
 /// The maximum number of readers queued for the next read barrier.
 const READ_QUEUE: usize = 16_384;

@@ -276,9 +276,10 @@ impl Service {
     async fn append(&self, request: AppendEntriesRequest<Types>, is_acknowledged: bool) -> Reply {
         let (contact, timeouts) = (&self.links.contact, &self.links.timeouts);
         let (leader, previous) = (request.vote, request.prev_log_id);
+        let last = wire::last_log_id(&request);
         let waited = contact.waited_for(&leader);
         let _handling = contact.handling();
-        match self.raft.append_entries(request).await.map(Reply::from) {
+        match self.raft.append_entries(request).await.map(|result| Reply::from_append_result(result, last)) {
             Ok(reply @ Reply::HigherVote(_)) => reply,
             Ok(Reply::Conflict) if is_acknowledged => self.revert(previous.map_or(0, |it| it.index())),
             Ok(mut reply) => {
@@ -324,7 +325,7 @@ impl Service {
         if Instant::now() < self.votes_from {
             return failed("this server started a moment ago and does not vote yet");
         }
-        let request = candidacy.into();
+        let request = candidacy.into_request(self.position().vote);
         let voted = if counts {
             let _handling = self.links.contact.handling();
             let voted = self.raft.vote(request).await;

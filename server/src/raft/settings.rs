@@ -116,7 +116,7 @@ impl Settings {
             max_in_snapshot_log_to_keep: u64::MAX,
             snapshot_max_chunk_size: super::snapshot::CHUNK_BYTES as u64,
             install_snapshot_timeout: self.scaled(10_000),
-            backoff: "50ms 100ms 200ms ...1s".to_owned(),
+            backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
             ..Config::default()
         }
     }

@@ -111,7 +111,7 @@ pub(super) type Vote = VoteOf<Types>;
 pub(super) type SnapshotMeta = SnapshotMetaOf<Types>;
 pub(super) type StoredMembership = StoredMembershipOf<Types>;
 pub(super) type RaftMembership = openraft::Membership<ServerId, Server>;
-pub(super) type Payload = openraft::EntryPayload<Proposals, ServerId, Server>;
+pub(super) type Payload = openraft::EntryPayload<Proposals, RaftMembership>;
 
 #[cfg(test)]
 mod tests {

@@ -7,11 +7,13 @@
 use bytes::Bytes;
 use minicbor::bytes::{ByteArray, ByteSlice};
 use minicbor::{Decode, Encode};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::{
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
 use tokio_util::codec::LengthDelimitedCodec;
 
 use super::codec::{Ballot, DecodeError, EntryForm, Position};
-use super::types::{ServerId, Types};
+use super::types::{LogId, ServerId, Types, Vote};
 
 /// The version of this protocol.
 pub(super) const VERSION: u32 = 1;
@@ -173,13 +175,35 @@ pub(super) fn append_request(
     })
 }
 
-impl From<AppendEntriesResponse<Types>> for Reply {
-    fn from(response: AppendEntriesResponse<Types>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => Self::Appended { is_disk_full: None },
-            AppendEntriesResponse::PartialSuccess(last) => Self::AppendedPart(last.as_ref().map(Into::into)),
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote((&vote).into()),
+/// The entry that `request` ends with, or that it follows if it has none.
+pub(super) fn last_log_id(request: &AppendEntriesRequest<Types>) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+}
+
+impl Reply {
+    /// The reply to an append request that ends with `last`. This protocol has no conflict hints.
+    pub(super) fn from_append_result(result: AppendResult<Types>, last: Option<LogId>) -> Self {
+        match result {
+            Ok(accepted) if accepted == last => Self::Appended { is_disk_full: None },
+            Ok(accepted) => Self::AppendedPart(accepted.as_ref().map(Into::into)),
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote((&vote).into()),
+        }
+    }
+
+    /// The result of the append request that follows `previous` and ends with `last`, if this can be its reply.
+    pub(super) fn into_append_result(
+        self,
+        previous: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Option<AppendResult<Types>> {
+        match self {
+            Self::Appended { .. } => Some(Ok(last)),
+            Self::AppendedPart(accepted) => Some(Ok(accepted.map(Into::into))),
+            // A request that starts the log cannot conflict.
+            Self::Conflict => previous.map(|log_id| Err(AppendError::Conflict { log_id, hint: None })),
+            Self::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote.into()))),
+            _ => None,
         }
     }
 }
@@ -189,15 +213,22 @@ impl From<&VoteRequest<Types>> for Candidacy {
         Self {
             vote: (&request.vote).into(),
             last: request.last_log_id.as_ref().map(Into::into),
-            transfer: request.leadership_transfer,
+            transfer: request.leadership_transfer_from.is_some(),
         }
     }
 }
 
-impl From<Candidacy> for VoteRequest<Types> {
-    fn from(candidacy: Candidacy) -> Self {
-        let mut request = Self::new(candidacy.vote.into(), candidacy.last.map(Into::into));
-        request.leadership_transfer = candidacy.transfer;
+impl Candidacy {
+    /// Raft's request, for a recipient whose vote is `own`.
+    ///
+    /// A transfer overrides only the lease of the leader that started it. The message does not name that leader, but
+    /// its term is the one before the candidate's.
+    pub(super) fn into_request(self, own: Vote) -> VoteRequest<Types> {
+        let mut request = VoteRequest::<Types>::new(self.vote.into(), self.last.map(Into::into));
+
+        if self.transfer && own.leader_id.term.checked_add(1) == Some(request.vote.leader_id.term) {
+            request.leadership_transfer_from = Some(Vote { committed: true, ..own });
+        }
         request
     }
 }
@@ -234,7 +265,7 @@ mod tests {
 
     use super::*;
     use crate::raft::codec;
-    use crate::raft::types::{Entry, LogId, Payload, Proposals, Vote};
+    use crate::raft::types::{Entry, Payload, Proposals};
 
     #[test]
     fn append_request_round_trips() {
@@ -259,6 +290,40 @@ mod tests {
         let got = append_request(vote, previous, committed, entries, &frame).unwrap();
         assert_eq!((got.vote, got.prev_log_id, got.leader_commit), (sent.vote, sent.prev_log_id, sent.leader_commit));
         assert_eq!((got.entries, is_acknowledged), (sent.entries, Some(true)));
+    }
+
+    #[test]
+    fn append_result_survives_its_reply() {
+        let leader_id = LeaderId { term: 4, node_id: ServerId([9; 16]) };
+        let log_id = |index| LogId::new(leader_id, index);
+        let previous = Some(log_id(6));
+        let last = Some(log_id(8));
+
+        for result in [
+            Ok(last),
+            Ok(Some(log_id(7))),
+            Err(AppendError::Conflict { log_id: log_id(6), hint: None }),
+            Err(AppendError::HigherVote(Vote { leader_id, committed: false })),
+        ] {
+            let reply = Reply::from_append_result(result.clone(), last);
+            assert_eq!(matches!(reply, Reply::Appended { .. }), result == Ok(last));
+            assert_eq!(reply.into_append_result(previous, last), Some(result));
+        }
+        assert_eq!(Reply::Conflict.into_append_result(None, last), None);
+    }
+
+    #[test]
+    fn transfer_overrides_only_the_lease_of_the_preceding_term() {
+        let vote =
+            |term, node, committed| Vote { leader_id: LeaderId { term, node_id: ServerId([node; 16]) }, committed };
+        let overridden = |transfer, own| {
+            let candidacy = Candidacy { vote: (&vote(5, 2, false)).into(), last: None, transfer };
+            candidacy.into_request(own).leadership_transfer_from
+        };
+
+        assert_eq!(overridden(true, vote(4, 1, true)), Some(vote(4, 1, true)));
+        assert_eq!(overridden(true, vote(5, 1, true)), None);
+        assert_eq!(overridden(false, vote(4, 1, true)), None);
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Pipelined AppendEntries requests to one follower.
 //!
 //! Invariants
-//! - Raft never receives a reply that it would also attribute to a later request (`Sent::reported`).
 //! - Raft never receives a conflict for an acknowledged entry. A follower that lost one counts as unreachable.
 
 use std::collections::VecDeque;
@@ -11,12 +10,12 @@ use std::time::Duration;
 use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt};
 use openraft::base::BoxStream;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{PeerClient, RpcError, broken, unreachable};
 use crate::raft::types::{LogId, Types, Vote};
-use crate::raft::wire::{PIPELINE, Reply};
+use crate::raft::wire::{self, PIPELINE, Reply};
 
 /// How long a commit notification waits to piggyback on the next entry. A message costs the same with or without an
 /// entry.
@@ -29,7 +28,7 @@ const SLOWEST_BYTES_PER_SECOND: usize = 128 * 1024;
 pub(super) fn replies<'s>(
     client: &'s mut PeerClient,
     input: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 's,
-) -> BoxStream<'s, Result<StreamAppendResult<Types>, RpcError>> {
+) -> BoxStream<'s, Result<AppendResult<Types>, RpcError>> {
     let inflight = VecDeque::with_capacity(PIPELINE);
     let session = Session { client, input, input_open: true, inflight, held: None, over: false };
     Box::pin(unfold(session, |mut session| async move {
@@ -81,23 +80,6 @@ struct Sent {
     previous: Option<LogId>,
     /// The entry that it ends with.
     last: Option<LogId>,
-    /// A later request ends at the same entry and only carries the commit index.
-    is_overtaken: bool,
-}
-
-impl Sent {
-    /// The result to report to Raft.
-    ///
-    /// The library identifies a reply by its last entry. It would credit this reply to the later request too, and
-    /// conclude that the follower acknowledged the leader at that later time, on which the lease and read barriers
-    /// depend. For an overtaken request, Raft therefore only learns that the follower has the preceding entry, if that
-    /// differs.
-    fn reported(self, result: StreamAppendResult<Types>) -> Option<StreamAppendResult<Types>> {
-        match result {
-            Ok(_) if self.is_overtaken => (self.previous != self.last).then_some(Ok(self.previous)),
-            result => Some(result),
-        }
-    }
 }
 
 /// One run of pipelined append requests.
@@ -115,7 +97,7 @@ struct Session<'s, S> {
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S> {
-    async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, RpcError>> {
+    async fn next(&mut self) -> Option<Result<AppendResult<Types>, RpcError>> {
         while !self.over && (self.input_open || !self.inflight.is_empty()) {
             let may_send = self.input_open && self.inflight.len() < PIPELINE;
             let held_until = self.held.as_ref().map(|(_, until)| *until);
@@ -124,11 +106,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
                 biased;
                 reply = receive(self.client, self.inflight.len()), if !self.inflight.is_empty() => {
                     let sent = self.inflight.pop_front().unwrap_or_default();
-                    let result = self.take(sent, reply);
-                    match result.map(|result| sent.reported(result)).transpose() {
-                        None => continue,
-                        reported => return reported,
-                    }
+                    return Some(self.take(sent, reply));
                 }
                 request = self.input.next(), if may_send => self.due_with(request),
                 () = held_no_longer(held_until) => self.held.take().map(|(request, _)| request),
@@ -140,8 +118,8 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
             if let Err(error) = sent.unwrap_or_else(|_| Err(unreachable("the follower cannot be reached"))) {
                 return Some(self.take(Sent::default(), Err(error)));
             }
-            let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-            self.inflight.push_back(Sent { vote: Some(vote), is_acknowledged, previous, last, is_overtaken: false });
+            let last = wire::last_log_id(&request);
+            self.inflight.push_back(Sent { vote: Some(vote), is_acknowledged, previous, last });
         }
         None
     }
@@ -155,9 +133,6 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
         };
         if !request.entries.is_empty() {
             return Some(request);
-        }
-        if let Some(before) = self.inflight.back_mut() {
-            before.is_overtaken = true;
         }
         // A sent entry is still uncommitted, and only the reply to this request will count for it.
         if request.leader_commit < request.prev_log_id {
@@ -184,40 +159,35 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
         }
     }
 
-    fn take(&mut self, sent: Sent, reply: Result<Reply, RpcError>) -> Result<StreamAppendResult<Types>, RpcError> {
-        let Sent { vote, is_acknowledged, previous, last, .. } = sent;
+    fn take(&mut self, sent: Sent, reply: Result<Reply, RpcError>) -> Result<AppendResult<Types>, RpcError> {
+        let Sent { vote, is_acknowledged, previous, last } = sent;
         self.client.tried(reply.is_ok());
         if let Ok(Reply::Appended { is_disk_full }) = &reply {
             self.client.links.followers.set_disk_full(self.client.target, *is_disk_full == Some(true));
         }
 
         let response = reply.and_then(|reply| match reply {
-            Reply::Appended { .. } => Ok(AppendEntriesResponse::Success),
-            Reply::AppendedPart(last) => Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into))),
             // A follower of release 0.1.0 does not notice this itself.
             Reply::Conflict if is_acknowledged => Err(unreachable(
                 "the server lost Raft entries that it had acknowledged: restart it with an empty data directory",
             )),
-            Reply::Conflict if previous.is_some() => Ok(AppendEntriesResponse::Conflict),
-            Reply::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
-            _ => Err(broken("unexpected reply type")),
+            reply => reply.into_append_result(previous, last).ok_or_else(|| broken("unexpected reply type")),
         });
+        let is_complete = matches!(response, Ok(Ok(accepted)) if accepted == last);
+
         let PeerClient { links, target, address, .. } = &*self.client;
         match &response {
-            Ok(AppendEntriesResponse::Success) => links.followers.responded(vote, *target, address, last),
-            Ok(AppendEntriesResponse::HigherVote(_)) => {}
+            Ok(Err(AppendError::HigherVote(_))) => {}
+            Ok(_) if is_complete => links.followers.responded(vote, *target, address, last),
             Ok(_) => links.followers.responded(vote, *target, address, None),
             Err(error) => links.followers.failed(*target, address, error),
         }
-        match response {
-            Ok(AppendEntriesResponse::Success) => {}
-            // The requests after this one cannot succeed either, so their replies are skipped.
-            Ok(_) => self.over = true,
-            Err(_) => {
-                self.over = true;
-                self.client.connection = None;
-            }
+
+        // The requests after an incomplete one cannot succeed either, so their replies are skipped.
+        self.over = !is_complete;
+        if response.is_err() {
+            self.client.connection = None;
         }
-        Ok(response?.into_stream_result(previous, last))
+        response
     }
 }

@@ -15,7 +15,7 @@ fn behind(nodes: &[Node]) -> Vec<u64> {
     nodes[1..].iter().map(|node| nodes[0].consensus.applied() - node.consensus.applied()).collect()
 }
 
-/// A write to which the last server replies only after the commit: its request is overtaken.
+/// A write to which the last server replies only after the commit.
 async fn write_acknowledged_late(network: &Network, nodes: &[Node]) {
     network.delay_replies(&nodes[2].server.address, true);
     nodes[0].propose("written").await.unwrap();
@@ -55,5 +55,5 @@ async fn leader_tracks_progress_of_slowest_follower() {
         sleep(MOMENT).await;
     }
     let status = nodes[0].consensus.status();
-    assert_eq!(status.matched[&nodes[2].id], status.last_log - 1);
+    assert_eq!(status.matched[&nodes[2].id], status.last_log);
 }
