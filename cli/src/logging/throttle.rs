@@ -28,8 +28,7 @@ struct Rate {
 
 /// Limit for Lictor's call sites.
 const OWN: Rate = Rate { lines: 100, interval: Duration::from_secs(10) };
-/// Limit for libraries. While a server is down, the Raft library logs every failed heartbeat: several per second, for
-/// days.
+/// Limit for libraries. While a server is down, the Raft library logs its failed requests for days.
 const OTHERS: Rate = Rate { lines: 3, interval: Duration::from_secs(60) };
 
 /// An event formatter that drops lines beyond a call site's limit.

@@ -62,7 +62,7 @@ impl ElectionTimer {
             self.raft.runtime_config().heartbeat(!is_paused);
             let may_campaign = self.log.has_space_for_a_term() && self.reverted.borrow().is_none();
             let delay_factor = if self.log.is_full() { FULL_DISK_FACTOR } else { 1.0 };
-            // The library elects a sole voter at once.
+            // The library elects a sole voter that has voted for itself at once.
             self.raft.runtime_config().elect(is_sole_voter && may_campaign);
             let term = vote.leader_id.term;
             let last_counted = *counted.get_or_insert(term);

@@ -207,9 +207,9 @@ impl Consensus {
             ClientWriteError::ForwardToLeader(forward) => {
                 MembershipError::NotLeader(Leader::of(forward.leader_id, forward.leader_node))
             }
-            ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {
-                MembershipError::InProgress
-            }
+            ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+            ) => MembershipError::InProgress,
             ClientWriteError::ChangeMembershipError(error) => MembershipError::Refused(error.to_string()),
             ClientWriteError::LogEntryDiscarded(_) => {
                 MembershipError::Unavailable("the leader changed before the change was confirmed".to_owned())

@@ -279,7 +279,16 @@ impl Service {
         let last = wire::last_log_id(&request);
         let waited = contact.waited_for(&leader);
         let _handling = contact.handling();
-        match self.raft.append_entries(request).await.map(|result| Reply::from_append_result(result, last)) {
+
+        // The library responds to a heartbeat while earlier entries wait for the disk. The leader would then take a
+        // server whose disk hangs for healthy.
+        let flushed = self.log.flushed();
+        let result = self.raft.append_entries(request).await;
+        if matches!(result, Ok(Ok(_))) {
+            flushed.await;
+        }
+
+        match result.map(|result| Reply::from_append_result(result, last)) {
             Ok(reply @ Reply::HigherVote(_)) => reply,
             Ok(Reply::Conflict) if is_acknowledged => self.revert(previous.map_or(0, |it| it.index())),
             Ok(mut reply) => {

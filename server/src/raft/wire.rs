@@ -221,8 +221,8 @@ impl From<&VoteRequest<Types>> for Candidacy {
 impl Candidacy {
     /// Raft's request, for a recipient whose vote is `own`.
     ///
-    /// A transfer overrides only the lease of the leader that started it. The message does not name that leader, but
-    /// its term is the one before the candidate's.
+    /// The library lets a transfer override only the lease of the leader that started it. The message does not name
+    /// that leader, so any leader of the term before the candidate's counts.
     pub(super) fn into_request(self, own: Vote) -> VoteRequest<Types> {
         let mut request = VoteRequest::<Types>::new(self.vote.into(), self.last.map(Into::into));
 

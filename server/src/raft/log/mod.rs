@@ -37,6 +37,7 @@ use lictor_runtime::fs::Fs;
 use parking_lot::{Condvar, Mutex};
 use thiserror::Error;
 use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 
 pub(super) use flusher::{Flusher, Progress};
 use record::Record;
@@ -179,6 +180,8 @@ struct State {
     unused_bytes: u64,
     /// Whether the flusher will run within [`MARK_DELAY`] without being woken.
     comes_back: bool,
+    /// Cancelled once the latest append has completed.
+    last_append: Option<CancellationToken>,
     poisoned: Option<LogError>,
     closed: bool,
 }
@@ -229,6 +232,7 @@ impl Log {
                 queued_bytes: 0,
                 unused_bytes: recovered.current.map_or(0, |(_, offset, len)| len.saturating_sub(offset)),
                 comes_back: false,
+                last_append: None,
                 poisoned: None,
                 closed: false,
             }),
@@ -279,7 +283,13 @@ impl Log {
 
     /// Adds entries. They are readable when this returns; `completion` is called when they are durable.
     pub(super) fn append(&self, entries: Vec<(u64, Bytes)>, completion: Completion) -> Result<(), LogError> {
-        let mut completion = Some(completion);
+        let completed = CancellationToken::new();
+        let guard = completed.clone().drop_guard();
+        let mut completion: Option<Completion> = Some(Box::new(move |result| {
+            completion(result);
+            drop(guard);
+        }));
+
         self.submit(|state| {
             let mut next = state.table.next();
             for (index, _) in &entries {
@@ -287,6 +297,10 @@ impl Log {
                     return Err(LogError::Hole { index: *index, next });
                 }
                 next = Some(index + 1);
+            }
+
+            if !entries.is_empty() {
+                state.last_append = Some(completed);
             }
 
             // Records become durable in order, so the last one completes the append.
@@ -303,6 +317,17 @@ impl Log {
             nothing_to_do(Ok(()));
         }
         Ok(())
+    }
+
+    /// Completes once the entries that were appended before this call are durable, or have failed.
+    pub(super) fn flushed(&self) -> impl Future<Output = ()> + use<> {
+        let last_append = self.shared.state.lock().last_append.clone();
+
+        async move {
+            if let Some(completed) = last_append {
+                completed.cancelled().await;
+            }
+        }
     }
 
     /// Saves the vote; `completion` is called when it is durable.

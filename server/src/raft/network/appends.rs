@@ -134,7 +134,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
         if !request.entries.is_empty() {
             return Some(request);
         }
-        // A sent entry is still uncommitted, and only the reply to this request will count for it.
+        // The preceding entry is uncommitted, and the reply to this request may be what commits it.
         if request.leader_commit < request.prev_log_id {
             return Some(request);
         }

@@ -12,7 +12,7 @@ use lictor_eventually::{eventually, holds};
 use lictor_runtime::fs::{Crash, Fault, MemoryFs, RealFs};
 use lictor_runtime::{Bug, PeerIdentity, SystemRng, Tasks};
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::codec::FramedWrite;
 
 use super::harness::{Machine, Network, Node, WAIT_TIMEOUT, leader_of, members, settings, three, with_compaction};
@@ -154,13 +154,13 @@ async fn with_an_interval_a_snapshot_waits_for_its_time_and_for_enough_entries()
     }
     assert!(begin.elapsed() < INTERVAL / 2, "the writes themselves took {:?}", begin.elapsed());
     assert!(nodes.iter().all(|node| node.consensus.status().snapshot == 0), "it was not time yet");
-    tokio::time::sleep(2 * INTERVAL + Duration::from_secs(1)).await;
+    sleep(2 * INTERVAL + Duration::from_secs(1)).await;
     let taken: Vec<u64> = nodes.iter().map(|node| node.consensus.status().snapshot).collect();
     assert!(taken.iter().all(|index| *index >= 100), "{taken:?}");
     for number in 0..30 {
         nodes[0].propose(&format!("few {number}")).await.unwrap();
     }
-    tokio::time::sleep(4 * INTERVAL).await;
+    sleep(4 * INTERVAL).await;
     let after: Vec<u64> = nodes.iter().map(|node| node.consensus.status().snapshot).collect();
     assert_eq!(after, taken, "there was not enough to take one of");
 }
@@ -173,11 +173,11 @@ async fn compaction_settings_reload_at_runtime() {
         nodes[0].propose(&format!("write {number}")).await.unwrap();
     }
     let first = || leader.inner.metrics.borrow_watched().purged.map_or(0, |last| last.index() + 1);
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     assert_eq!((leader.status().snapshot, first()), (0, 0), "so few are no reason to take one");
     leader.keep_log_short(RaftLog { snapshot_threshold: 300, ..RaftLog::default() });
     eventually("a snapshot", WAIT_TIMEOUT, || holds(leader.status().snapshot >= 400)).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     assert_eq!(first(), 0, "all that it holds is retained for followers");
     leader.keep_log_short(RaftLog { snapshot_threshold: 300, trailing_logs: 100, snapshot_interval: None });
     eventually("a shorter log", WAIT_TIMEOUT, || holds(first() > 0)).await;
@@ -260,7 +260,7 @@ async fn follower_read_does_not_wait_for_dead_leader() {
     network.silence(&nodes[0].server.address);
     let begun = Instant::now();
     while nodes[1].consensus.read_barrier().await.is_err() {
-        tokio::time::sleep(Duration::from_millis(25)).await;
+        sleep(Duration::from_millis(25)).await;
     }
     assert!(begun.elapsed() < settings().deadline / 2, "it took {:?}", begun.elapsed());
     assert_eq!(texts(&nodes[1]), ["before"]);
@@ -271,11 +271,11 @@ async fn a_follower_that_was_cut_off_comes_back_without_an_election() {
     let (network, nodes) = three(settings()).await;
     let term = nodes[0].consensus.status().term;
     network.isolate(&nodes[2].server.address);
-    tokio::time::sleep(Duration::from_secs(20)).await;
+    sleep(Duration::from_secs(20)).await;
     nodes[0].propose("meanwhile").await.unwrap();
     network.heal();
     nodes[2].catch_up(&nodes[0]).await;
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    sleep(Duration::from_secs(5)).await;
     for node in &nodes {
         assert_eq!(node.consensus.status().term, term, "pre-vote keeps the term unchanged");
     }
@@ -320,7 +320,7 @@ async fn a_cluster_of_one_applies_its_log_again_after_a_restart() {
         node.propose(&format!("{number}")).await.unwrap();
     }
     // It becomes the leader again without any peer.
-    tokio::time::sleep(Duration::from_secs(10)).await;
+    sleep(Duration::from_secs(10)).await;
     assert!(node.consensus.lease_valid());
     assert!(node.consensus.initialize(members([&node])).await.is_err());
     node.kill().await;
@@ -345,12 +345,12 @@ async fn a_full_disk_refuses_writes_until_there_is_room() {
             refused = Some(error);
             break;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(refused, Some(ProposeError::NoSpace));
     assert!(node.consensus.fatal().borrow().is_none());
     node.fs.set_capacity(None);
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    sleep(Duration::from_secs(2)).await;
     node.propose("again").await.unwrap();
 }
 
@@ -363,7 +363,7 @@ async fn snapshot_that_does_not_fit_never_stops_raft() {
         for _ in 0..16 {
             node.propose("write").await.unwrap();
         }
-        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        sleep(Duration::from_secs(seconds)).await;
         node.consensus.status().snapshot
     };
     let first = snapshot_after_writes(1).await;
@@ -373,7 +373,7 @@ async fn snapshot_that_does_not_fit_never_stops_raft() {
     // Over an hour of attempts, without the timers' ticks in between.
     for _ in 0..750 {
         tokio::time::advance(Duration::from_secs(5)).await;
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(*node.consensus.fatal().borrow(), None);
 
@@ -390,14 +390,14 @@ async fn leader_with_full_disk_steps_down_and_recovers() {
         if nodes[0].propose(&format!("{number} {}", "x".repeat(20 << 10))).await.is_err() {
             break;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        sleep(Duration::from_millis(10)).await;
     }
     nodes[1].leader_not(Some(nodes[0].id)).await;
     let leader = if nodes[1].consensus.is_leader() { &nodes[1] } else { &nodes[2] };
     leader.propose("meanwhile").await.unwrap();
     // It still serves stale reads of what it has applied.
     assert!(texts(&nodes[0]).contains(&"first".to_owned()));
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    sleep(Duration::from_secs(5)).await;
     assert!(!nodes[0].consensus.is_leader() && nodes[0].consensus.fatal().borrow().is_none());
     nodes[0].fs.set_capacity(None);
     nodes[0].catch_up(leader).await;
@@ -510,7 +510,7 @@ async fn injected_faults_are_detected() {
         node.kill().await;
     }
     nodes[0] = nodes[0].restart().await;
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    sleep(Duration::from_secs(5)).await;
     assert!(texts(&nodes[0]).is_empty(), "it was never synced");
 
     drop(injected);
@@ -530,7 +530,7 @@ async fn servers_survive_disks_torn_at_random() {
             let outcomes = join_all((0..60).map(|number| {
                 let node = &nodes[0];
                 async move {
-                    tokio::time::sleep(Duration::from_millis(number)).await;
+                    sleep(Duration::from_millis(number)).await;
                     node.propose(&format!("{round}.{number}")).await
                 }
             }))
@@ -554,4 +554,19 @@ async fn servers_survive_disks_torn_at_random() {
             node.kill().await;
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_whose_disk_hangs_is_out_of_contact() {
+    let (_network, nodes) = three(settings()).await;
+    sleep(Duration::from_millis(20)).await;
+
+    nodes[2].fs.set_latency(Duration::from_secs(60));
+    nodes[0].propose("written").await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+
+    let progress = nodes[0].consensus.status().progress;
+    let silence = |node: &Node| progress[&node.id].contact.unwrap();
+    assert!(silence(&nodes[1]) < Duration::from_millis(200), "{progress:?}");
+    assert!(silence(&nodes[2]) >= Duration::from_secs(2), "{progress:?}");
 }
