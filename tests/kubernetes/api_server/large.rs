@@ -4,9 +4,10 @@ use serde_json::{Value, json};
 
 use super::NAMESPACE;
 use crate::harness::Outcome;
-use crate::manifests::{API, SYSTEM, Workload};
+use crate::manifests::{self, API, SYSTEM, Workload};
 use crate::{Fixture, plugin, seconds};
 
+const NAME: &str = "large";
 const PODS: usize = 5000;
 const PRIVATE_MIB_MAX: u64 = 150;
 /// With these, a stored pod has about 20 kB, as real ones do.
@@ -23,10 +24,14 @@ while grep -s RssAnon "/proc/$!/status"; do sleep 0.02; done"#;
 pub(super) fn doctor_stays_small(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
 
-    // The seeds' proxy is gone, and an operator without an API server admits one pod in two seconds.
+    // The seeds' proxy is gone, so the operator needs the API server's own address again.
     let unset = ["KUBERNETES_SERVICE_HOST-", "KUBERNETES_SERVICE_PORT-"];
     harness.kubectl(&["set", "env", "deployment/lictor-operator", "-n", SYSTEM, unset[0], unset[1]])?;
     harness.wait_for_rollouts(SYSTEM, &["deployment/lictor-operator"])?;
+
+    // The injector waits a second for the Service of a pod that has none.
+    let service = manifests::service(NAMESPACE, NAME, NAME, 80, 8080);
+    harness.apply(&manifests::list([manifests::service_account(NAMESPACE, NAME), service]))?;
 
     let file = harness.write("large-pod.json", &pod().to_string())?;
     harness.run(seconds(900), &["sh", "-c", CREATE, &file, &PODS.to_string(), NAMESPACE])?;
@@ -48,11 +53,11 @@ pub(super) fn doctor_stays_small(fixture: &Fixture) -> Outcome {
 
 /// A pod that gets a sidecar, and that no scheduler places.
 fn pod() -> Value {
-    let mut pod = Workload { namespace: NAMESPACE, ..Workload::transparent(super::changes::SELECTED, API) }.pod();
+    let mut pod = Workload { namespace: NAMESPACE, ..Workload::transparent(NAME, API) }.pod();
     let variable = |number| json!({"name": format!("SETTING_{number}"), "value": "v".repeat(60)});
 
     pod["metadata"]["name"] = Value::Null;
-    pod["metadata"]["generateName"] = json!("large-");
+    pod["metadata"]["generateName"] = json!(format!("{NAME}-"));
     pod["spec"]["schedulerName"] = json!("none");
     pod["spec"]["containers"][0]["env"] = (0..VARIABLES).map(variable).collect();
     pod
