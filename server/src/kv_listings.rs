@@ -3,7 +3,7 @@
 //! Invariant
 //! - All pages of a listing show one state under one set of permissions, which the server retains from one page to the next.
 
-use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use lictor_state::access::Authorized;
 use lictor_state::published::Published;
 use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, Query};
+use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -26,11 +27,11 @@ const PAGE_BYTES: usize = 512 << 10;
 /// How long a state is retained without a request for the next page.
 const IDLE_LIMIT: Duration = Duration::from_secs(60);
 /// Beyond this, the listing that has been idle longest is dropped.
-const OPEN_MAX: usize = 4096;
+const OPEN_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 
 pub(crate) struct KvListings {
     /// The unfinished ones by their random IDs, and when each was last read.
-    open: Mutex<BTreeMap<u64, (Arc<Listing>, Instant)>>,
+    open: Mutex<LruCache<u64, (Arc<Listing>, Instant)>>,
     published: Arc<Published>,
     rng: Arc<dyn Rng>,
 }
@@ -42,7 +43,11 @@ struct Listing {
 
 impl KvListings {
     pub(crate) fn new(shared: &Shared) -> Self {
-        Self { open: Mutex::default(), published: Arc::clone(&shared.published), rng: Arc::clone(&shared.rng) }
+        Self {
+            open: Mutex::new(LruCache::sparse(OPEN_MAX)),
+            published: Arc::clone(&shared.published),
+            rng: Arc::clone(&shared.rng),
+        }
     }
 
     /// Reads the first page of `query`, or the one at `cursor`.
@@ -79,7 +84,7 @@ impl KvListings {
             cursor.start = start;
             Some(cursor)
         } else {
-            self.open.lock().remove(&cursor.listing);
+            self.open.lock().pop(&cursor.listing);
             None
         };
 
@@ -89,14 +94,7 @@ impl KvListings {
     }
 
     fn retain(&self, id: u64, listing: Arc<Listing>) {
-        let mut open = self.open.lock();
-        open.insert(id, (listing, Instant::now()));
-
-        if open.len() > OPEN_MAX
-            && let Some(idlest) = open.iter().min_by_key(|(_, (_, read_at))| *read_at).map(|(id, _)| *id)
-        {
-            open.remove(&idlest);
-        }
+        self.open.lock().put(id, (listing, Instant::now()));
     }
 
     /// Frees the states of abandoned listings, until cancelled.

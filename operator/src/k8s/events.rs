@@ -3,7 +3,7 @@
 //! kube's `Recorder` merges Events by reason and keeps the first note, so the second server of a rolling update would
 //! be reported under the name of the first. Here an Event is a repeat only if its note is the same too.
 
-use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::PostParams;
 use kube::{Api, Client};
+use lru::LruCache;
 use tokio::time::Instant;
 
 /// The `reportingController` of every Event.
@@ -20,7 +21,7 @@ const CONTROLLER: &str = "lictor.dev/operator";
 /// A repeat within this interval is dropped.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// Maximum Events remembered for deduplication.
-const RECENT_MAX: usize = 1024;
+const RECENT_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 /// The API server's limit for a note.
 const NOTE_BYTES_MAX: usize = 1024;
 /// Timeout of one write.
@@ -31,13 +32,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Events {
     client: Client,
     instance: String,
-    recent: Arc<Mutex<HashMap<String, Instant>>>,
+    recent: Arc<Mutex<LruCache<String, Instant>>>,
 }
 
 impl Events {
     /// `instance` is the name of the operator's pod.
     pub(crate) fn new(client: Client, instance: &str) -> Self {
-        Self { client, instance: instance.to_owned(), recent: Arc::default() }
+        Self { client, instance: instance.to_owned(), recent: Arc::new(Mutex::new(LruCache::sparse(RECENT_MAX))) }
     }
 
     /// Reports a step that went as planned. `regarding` comes from `Resource::object_ref`; `reason` is UpperCamelCase.
@@ -70,16 +71,11 @@ impl Events {
     /// Records `key` and returns whether it is new. A full cache drops its oldest entry.
     fn remember(&self, key: &str) -> bool {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        recent.retain(|_, published| published.elapsed() < REPEAT_INTERVAL);
-        if recent.contains_key(key) {
+        if recent.peek(key).is_some_and(|published| published.elapsed() < REPEAT_INTERVAL) {
             return false;
         }
-        if recent.len() >= RECENT_MAX
-            && let Some(oldest) = recent.iter().min_by_key(|(_, published)| **published).map(|(key, _)| key.clone())
-        {
-            recent.remove(&oldest);
-        }
-        recent.insert(key.to_owned(), Instant::now());
+
+        recent.put(key.to_owned(), Instant::now());
         true
     }
 }

@@ -4,19 +4,20 @@
 //! - At most [`SCOPES_MAX`] scopes are followed besides those of open connections, and an unused one is dropped.
 //! - A sidecar that dials no Service with routes subscribes to nothing here.
 
-use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_proxy::outbound::{RouteContext, RoutedPort, ServiceRoutes};
 use lictor_runtime::Tasks;
 use lictor_types::route_table::Scope;
+use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Maximum followed scopes. Beyond it, the least recently used one is dropped.
-const SCOPES_MAX: usize = 256;
+const SCOPES_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 /// How long a scope is followed after its last new connection.
 const IDLE_LIMIT: Duration = Duration::from_secs(15 * 60);
 /// How long after a scope's first call further ones wait for its rows. Then they go to the Service's own endpoints.
@@ -27,7 +28,7 @@ pub(super) struct Scopes {
     /// The pod's namespace.
     namespace: String,
     /// Each with the time of its last new connection.
-    followed: Mutex<BTreeMap<Scope, (Arc<Followed>, Instant)>>,
+    followed: Mutex<LruCache<Scope, (Arc<Followed>, Instant)>>,
     first_use: Notify,
     tasks: Tasks,
 }
@@ -42,7 +43,7 @@ pub(super) struct Followed {
 
 impl Scopes {
     pub(super) fn new(context: Arc<RouteContext>, namespace: String, tasks: Tasks) -> Self {
-        Self { context, namespace, followed: Mutex::default(), first_use: Notify::new(), tasks }
+        Self { context, namespace, followed: Mutex::new(LruCache::sparse(SCOPES_MAX)), first_use: Notify::new(), tasks }
     }
 
     /// Starts or prolongs the watch of `scope`.
@@ -52,17 +53,13 @@ impl Scopes {
             *last_used = now;
             return Arc::clone(existing);
         }
-        if followed.len() >= SCOPES_MAX
-            && let Some(oldest) = followed.iter().min_by_key(|(_, (_, used))| *used).map(|(scope, _)| scope.clone())
-        {
-            followed.remove(&oldest);
-        }
+
         self.first_use.notify_one();
         let routes = Arc::new(ServiceRoutes::new(Arc::clone(&self.context), self.namespace.clone()));
         let (watch, filled, name) = (self.tasks.child(), Arc::clone(&routes), scope.clone());
         watch.spawn(async move { filled.follow(name).await });
         let new = Arc::new(Followed { scope: scope.clone(), routes, watch, created: now });
-        followed.insert(scope, (Arc::clone(&new), now));
+        followed.put(scope, (Arc::clone(&new), now));
         new
     }
 

@@ -106,7 +106,7 @@ pub(super) fn gzip(bytes: &[u8]) -> Result<Vec<u8>> {
 
 /// Returns the SHA-256 digest in hexadecimal.
 pub(crate) fn sha256(bytes: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(bytes))
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

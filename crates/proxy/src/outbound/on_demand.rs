@@ -4,8 +4,8 @@
 //! - At most [`UPSTREAMS_MAX`] upstreams are watched besides those of open connections and of route tables, and an unused one is dropped.
 //! - A call with selected instances can be the first to its service while the servers are down.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
 use lictor_types::{ServiceName, service};
+use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -27,7 +28,7 @@ use super::upstream::Upstream;
 use crate::plans::PlanSource;
 
 /// Maximum watched upstreams. Beyond it, the least recently used one is dropped.
-const UPSTREAMS_MAX: usize = 256;
+const UPSTREAMS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 /// How long an upstream is watched after its last new connection.
 const IDLE_LIMIT: Duration = Duration::from_secs(15 * 60);
 /// How long after an upstream's creation calls wait for the catalog, before they use the selected instances.
@@ -59,7 +60,7 @@ pub struct OnDemand {
     /// The application's identity, whose trust domain and datacenter the upstreams share.
     own: SpiffeId,
     /// Each with the time of its last new connection.
-    upstreams: Mutex<BTreeMap<ServiceName, (Arc<Watched>, Instant)>>,
+    upstreams: Mutex<LruCache<ServiceName, (Arc<Watched>, Instant)>>,
 }
 
 /// An upstream and its watch. Open connections keep it alive, because their next requests need current instances.
@@ -100,7 +101,7 @@ impl OnDemand {
 
     /// An empty set, whose upstreams will follow `plans`.
     pub fn with_plans(dialer: Dialer, plans: Arc<dyn PlanSource>, own: SpiffeId) -> Self {
-        Self { dialer, plans, own, upstreams: Mutex::default() }
+        Self { dialer, plans, own, upstreams: Mutex::new(LruCache::sparse(UPSTREAMS_MAX)) }
     }
 
     /// The identity that instances of `service` must present.
@@ -198,11 +199,7 @@ impl OnDemand {
             *last_used = now;
             return Ok(Arc::clone(watched));
         }
-        if upstreams.len() >= UPSTREAMS_MAX
-            && let Some(oldest) = upstreams.iter().min_by_key(|(_, (_, used))| *used).map(|(name, _)| name.clone())
-        {
-            upstreams.remove(&oldest);
-        }
+
         let upstream = Arc::new(Upstream::new(service.clone(), self.identity_of(service)?));
         let (own, _) = names(&self.own);
         let mut proxy = registration(&own.parse().map_err(|_| ConnectError::NoCertificate)?);
@@ -212,7 +209,7 @@ impl OnDemand {
         watch.spawn(Arc::clone(&upstream).follow(plans, proxy, service::Upstream::new(service.to_string())));
         self.dialer.counters.observe(&upstream);
         let watched = Arc::new(Watched { upstream, watch, created: now });
-        upstreams.insert(service.clone(), (Arc::clone(&watched), now));
+        upstreams.put(service.clone(), (Arc::clone(&watched), now));
         Ok(watched)
     }
 }

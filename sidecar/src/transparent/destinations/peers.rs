@@ -2,32 +2,38 @@
 //!
 //! They are local to the pod. In the servers' table, a peer could take an address that a local service has just released.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 
 use lictor_peering::names::is_label;
 use lictor_types::{ServiceName, namespaced};
+use lru::LruCache;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::{Caller, Destination, hashed_address};
 
 const NETWORK: u32 = 252 << 24;
 /// Beyond it, the least recently used name loses its address.
-const NAMES_MAX: usize = 256;
+const NAMES_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 
-/// The names that the application has resolved, with the time of their last use.
-#[derive(Default)]
-pub(super) struct PeerNames(Mutex<BTreeMap<IpAddr, (Arc<Destination>, Instant)>>);
+/// The names that the application has resolved.
+pub(super) struct PeerNames(Mutex<LruCache<IpAddr, Arc<Destination>>>);
+
+impl Default for PeerNames {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::sparse(NAMES_MAX)))
+    }
+}
 
 impl PeerNames {
     pub(super) fn resolve(&self, name: &str, caller: &Arc<OnceLock<Caller>>) -> Option<Ipv4Addr> {
         let (service, peer) = parse(name)?;
         let mut names = self.0.lock();
-        let address =
-            hashed_address(NETWORK, name, |it| names.get(&it.into()).is_none_or(|(it, _)| it.address == name));
-        let destination = names.remove(&address.into()).map(|(destination, _)| destination).unwrap_or_else(|| {
+        let is_free = |address: Ipv4Addr| names.peek(&IpAddr::V4(address)).is_none_or(|holder| holder.address == name);
+        let address = hashed_address(NETWORK, name, is_free);
+
+        names.get_or_insert(address.into(), || {
             let caller = Arc::clone(caller);
             Arc::new(Destination {
                 service,
@@ -37,20 +43,11 @@ impl PeerNames {
                 upstream: OnceLock::new(),
             })
         });
-        if names.len() >= NAMES_MAX
-            && let Some(oldest) = names.iter().min_by_key(|(_, (_, used))| *used).map(|(address, _)| *address)
-        {
-            names.remove(&oldest);
-        }
-        names.insert(address.into(), (destination, Instant::now()));
         Some(address)
     }
 
     pub(super) fn at(&self, address: IpAddr) -> Option<Arc<Destination>> {
-        let mut names = self.0.lock();
-        let (destination, used) = names.get_mut(&address)?;
-        *used = Instant::now();
-        Some(Arc::clone(destination))
+        self.0.lock().get(&address).cloned()
     }
 }
 
@@ -86,11 +83,11 @@ mod tests {
             assert_eq!(resolve(name).and_then(target).as_deref(), expected, "{name}");
         }
         let used = resolve("api.virtual.east.consul").unwrap();
-        for number in 0..2 * NAMES_MAX {
+        for number in 0..2 * NAMES_MAX.get() {
             tokio::time::advance(std::time::Duration::from_secs(1)).await;
             assert_eq!(target(used).unwrap(), "api@east");
             resolve(&format!("s{number}.virtual.east.consul")).unwrap();
         }
-        assert_eq!(names.0.lock().len(), NAMES_MAX);
+        assert_eq!(names.0.lock().len(), NAMES_MAX.get());
     }
 }
