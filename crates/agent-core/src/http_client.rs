@@ -3,23 +3,22 @@
 //!
 //! `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` apply to `get` and `exchange`. The Kubernetes API is always dialed directly.
 
-use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
 
 use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
-use hyper_util::rt::TokioIo;
-use lictor_client::forward_proxy::{self, Proxy};
-use lictor_client::one_shot::{self, TlsError};
+use lictor_client::one_shot;
+use lictor_client::outside::Route;
+#[doc(hidden)]
+pub use lictor_client::outside::Tls;
 use lictor_identity::files::authority_files;
 use lictor_identity::trust;
 use lictor_runtime::Resolver;
-use lictor_runtime::transport::{Boxed, Stream};
+use lictor_runtime::transport::Stream;
+use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
 
 /// Maximum response size, enough for several hundred pods.
 const REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -28,48 +27,6 @@ const REDIRECTS_MAX: usize = 10;
 const INVALID_REQUEST: &str = "the URL or a header has an invalid character";
 /// What an error advises if the caller has not named the source of its CAs.
 const ANY_CA_SETTING: &str = "the CA setting for this address";
-
-/// How to verify a server.
-#[doc(hidden)]
-#[non_exhaustive]
-pub struct Tls<'a> {
-    config: Arc<ClientConfig>,
-    /// Empty for the URL's host.
-    server_name: &'a str,
-    /// The setting that an error advises for an unknown CA.
-    ca_setting: &'a str,
-}
-
-impl<'a> Tls<'a> {
-    pub fn new(config: Arc<ClientConfig>, server_name: &'a str, ca_setting: &'a str) -> Self {
-        Self { config, server_name, ca_setting }
-    }
-
-    pub fn trusting(roots: RootCertStore, ca_setting: &'a str) -> Result<Self, String> {
-        Ok(Self::new(one_shot::tls_config(roots)?, "", ca_setting))
-    }
-}
-
-/// How to reach the host of a URL.
-#[derive(Default)]
-struct Route {
-    proxy: Option<Proxy>,
-    /// Whether another server has named the URL.
-    is_redirected: bool,
-}
-
-impl Route {
-    fn from_environment(uri: &Uri, is_redirected: bool) -> Result<Self, String> {
-        let Some(url) = forward_proxy::from_environment(uri, |name| std::env::var(name).ok()) else {
-            return Ok(Self { proxy: None, is_redirected });
-        };
-
-        // The URL may hold a password, so the error omits it.
-        let proxy = Proxy::parse(&url).ok().flatten();
-        let proxy = proxy.ok_or("HTTPS_PROXY or HTTP_PROXY is invalid: it must be an http, https or socks5 URL")?;
-        Ok(Self { proxy: Some(proxy), is_redirected })
-    }
-}
 
 /// An outgoing request.
 pub struct HttpsRequest<'a> {
@@ -190,74 +147,12 @@ pub fn redirected(url: &str, location: &str) -> Result<String, String> {
     Ok(next)
 }
 
-/// Cloud metadata services listen on such addresses.
-fn is_link_local(address: &SocketAddr) -> bool {
-    match address.ip().to_canonical() {
-        IpAddr::V4(address) => address.is_link_local(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    }
-}
-
 /// Opens a TLS connection to the host of an `https://` URL.
 pub(crate) async fn connect_tls(resolver: &Resolver, roots: RootCertStore, url: &str) -> Result<Stream, String> {
     let uri = url.parse().map_err(|error| format!("{url}: invalid URL: {error}"))?;
-    connect(resolver, Some(Tls::trusting(roots, ANY_CA_SETTING)?), &uri, &Route::default())
-        .await
-        .map_err(|error| format!("{url}: {error}"))
-}
+    let tls = Tls::trusting(roots, ANY_CA_SETTING)?;
 
-/// Connects to the host of `uri`, which must be an `https://` URL if there is `tls`.
-async fn connect(resolver: &Resolver, tls: Option<Tls<'_>>, uri: &Uri, route: &Route) -> Result<Stream, String> {
-    let host = uri.host().filter(|_| tls.is_none() || uri.scheme_str() == Some("https"));
-    let host = host.ok_or("invalid URL: must begin with https:// and a host")?;
-    let port = forward_proxy::port(uri);
-
-    let addresses = if route.proxy.is_some() {
-        // The proxy resolves names.
-        Vec::from_iter(host.trim_matches(['[', ']']).parse().map(|address| SocketAddr::new(address, port)))
-    } else {
-        one_shot::resolve(resolver, host, port).await.map_err(|error| format!("DNS lookup: {error}"))?
-    };
-    if route.is_redirected && addresses.iter().any(is_link_local) {
-        return Err("refusing a redirect: the address is link-local".into());
-    }
-
-    let stream: Stream = match &route.proxy {
-        Some(proxy) => {
-            let failed = |error| format!("through the proxy {}, which NO_PROXY would avoid: {error}", proxy.address);
-            connect_through(resolver, proxy, uri).await.map_err(failed)?
-        }
-        None => Box::new(one_shot::connect(&addresses, None).await.map_err(|error| format!("connecting: {error}"))?),
-    };
-
-    let Some(Tls { config, server_name, ca_setting }) = tls else { return Ok(stream) };
-    let name = if server_name.is_empty() { host } else { server_name };
-    one_shot::tls_over(stream, config, name).await.map_err(|error| match error {
-        TlsError::Name(error) => format!("TLS: {error}"),
-        TlsError::Handshake(error) => format!("TLS: {}", trust::explain_for(&error, ca_setting)),
-    })
-}
-
-/// Connects to `proxy`, and opens a tunnel to the host of `uri` unless the proxy forwards the request itself.
-fn connect_through<'a>(resolver: &'a Resolver, proxy: &'a Proxy, uri: &'a Uri) -> Boxed<'a, Result<Stream, String>> {
-    Box::pin(async move {
-        let mut tls = None;
-        if proxy.address.scheme_str() == Some("https") {
-            tls = Some(Tls::trusting(machine_roots()?, "SSL_CERT_FILE")?);
-        }
-
-        let stream = connect(resolver, tls, &proxy.address, &Route::default()).await?;
-        if forwards_request(proxy, uri) {
-            return Ok(stream);
-        }
-
-        Ok(proxy.tunnel(TokioIo::new(stream), uri.clone()).await?.into_inner())
-    })
-}
-
-/// An HTTP proxy receives a plain request itself. Many allow tunnels only to port 443.
-fn forwards_request(proxy: &Proxy, uri: &Uri) -> bool {
-    !proxy.is_socks && uri.scheme_str() == Some("http")
+    Route::default().connect(resolver, Some(tls), &uri).await.map_err(|error| format!("{url}: {error}"))
 }
 
 async fn send(
@@ -302,10 +197,10 @@ async fn exchange_over(
 ) -> Result<Response<Bytes>, String> {
     let uri = request.uri_ref().ok_or(INVALID_REQUEST)?.clone();
     let failed = |what: &str, error: &dyn std::fmt::Display| format!("{uri}: {what}: {error}");
-    let stream = connect(resolver, tls, &uri, &route).await.map_err(|error| format!("{uri}: {error}"))?;
+    let stream = route.connect(resolver, tls, &uri).await.map_err(|error| format!("{uri}: {error}"))?;
     let (mut sender, connection) = one_shot::handshake(stream).await.map_err(|error| failed("HTTP", &error))?;
 
-    match route.proxy.filter(|proxy| forwards_request(proxy, &uri)) {
+    match route.forwarding_proxy(&uri) {
         // The proxy needs the absolute URI.
         Some(proxy) => {
             if let Some(authorization) = proxy.authorization() {
@@ -351,7 +246,5 @@ mod tests {
         for refused in ["http://id.example/k", "file:///etc/passwd"] {
             assert!(from(refused).unwrap_err().contains("refusing a redirect"), "{refused}");
         }
-        let addresses = ["169.254.0.9:80", "[::ffff:169.254.0.9]:80", "[fe80::9]:80", "127.0.0.1:80"];
-        assert_eq!(addresses.map(|it| is_link_local(&it.parse().unwrap())), [true, true, true, false]);
     }
 }

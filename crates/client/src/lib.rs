@@ -9,6 +9,8 @@ mod connect;
 #[doc(hidden)]
 pub mod forward_proxy;
 pub mod one_shot;
+#[doc(hidden)]
+pub mod outside;
 pub mod stream;
 mod tls;
 

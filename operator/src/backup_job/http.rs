@@ -4,21 +4,20 @@
 
 use std::io::Write;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
-use lictor_client::one_shot::{self, ConnectError, TlsError};
+use lictor_client::outside::{Route, Tls};
 use lictor_client::stream::SentBody;
+use lictor_client::{forward_proxy, one_shot};
 use lictor_identity::trust;
 use lictor_runtime::{Resolver, Stream, error_chain};
+use rustls::RootCertStore;
 use tokio::time::timeout;
 
-/// Timeout of one TCP connect, and of the TLS handshake.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many of a host's addresses are tried.
-const ADDRESSES_MAX: usize = 3;
+/// Timeout of the DNS lookup, the TCP connects and the TLS handshake together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a server may send nothing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The slowest upload that does not time out.
@@ -89,36 +88,27 @@ pub(super) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 }
 
 async fn connect(uri: &Uri, ca_file: Option<&Path>) -> Result<Stream, String> {
-    let is_tls = uri.scheme_str() == Some("https");
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-    let mut addresses =
-        one_shot::resolve(&Resolver::from_system(), host, port).await.map_err(|error| error.to_string())?;
-    addresses.truncate(ADDRESSES_MAX);
-    let stream = one_shot::connect(&addresses, Some(DIAL_TIMEOUT)).await.map_err(
-        |ConnectError { address, cause, .. }| match address {
-            Some(address) => format!("failed to connect to {} port {port}: {cause}", address.ip()),
-            None => format!("{host} has no address"),
-        },
-    )?;
-    if !is_tls {
-        return Ok(Box::new(stream));
+    let mut tls = None;
+    if uri.scheme_str() == Some("https") {
+        tls = Some(Tls::trusting(roots(ca_file)?, "caSecretName")?);
     }
-    match timeout(DIAL_TIMEOUT, one_shot::tls(stream, tls(ca_file)?, host)).await {
-        Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(TlsError::Name(error))) => Err(format!("{host:?}: {error}")),
-        Ok(Err(error)) => Err(format!("TLS handshake failed: {error} (for a private CA, set caSecretName)")),
-        Err(_) => Err(format!("TLS handshake timed out after {DIAL_TIMEOUT:?}")),
-    }
+
+    let route = Route::for_uploads(uri)?;
+    let connected = timeout(CONNECT_TIMEOUT, route.connect(&Resolver::from_system(), tls, uri)).await;
+    let connected = connected.unwrap_or_else(|_| Err(format!("timed out after {CONNECT_TIMEOUT:?}")));
+
+    let host = uri.host().unwrap_or_default();
+    connected.map_err(|error| format!("failed to connect to {host} port {}: {error}", forward_proxy::port(uri)))
 }
 
-fn tls(ca_file: Option<&Path>) -> Result<Arc<rustls::ClientConfig>, String> {
-    let mut roots = rustls::RootCertStore::empty();
-    match ca_file {
-        Some(file) => trust::add_file(&mut roots, file).map_err(|error| format!("failed to read the CA: {error}"))?,
-        None => roots = trust::system_roots().map_err(|error| format!("{error}: set caSecretName"))?,
-    }
-    one_shot::tls_config(roots)
+fn roots(ca_file: Option<&Path>) -> Result<RootCertStore, String> {
+    let Some(file) = ca_file else {
+        return trust::system_roots().map_err(|error| format!("{error}: set caSecretName"));
+    };
+
+    let mut roots = RootCertStore::empty();
+    trust::add_file(&mut roots, file).map_err(|error| format!("failed to read the CA: {error}"))?;
+    Ok(roots)
 }
 
 fn transport(error: &dyn std::error::Error) -> Error {

@@ -11,8 +11,9 @@ use hyper::header::{CONTENT_TYPE, HOST, RETRY_AFTER};
 use hyper::http::response::Parts;
 use hyper::{Request, Uri};
 use lictor_client::one_shot;
+use lictor_client::outside::{Route, Tls};
 use lictor_identity::trust;
-use lictor_runtime::{Resolver, Stream, error_chain};
+use lictor_runtime::{Resolver, error_chain};
 use rustls::ClientConfig;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -35,9 +36,9 @@ const INVALID_ENDPOINT: &str =
 /// An OTLP/HTTP receiver. It displays as its URL.
 pub(super) struct Collector {
     tls: Option<Arc<ClientConfig>>,
+    uri: Uri,
+    route: Route,
     authority: String,
-    host: String,
-    port: u16,
     path: String,
 }
 
@@ -50,17 +51,18 @@ impl Collector {
         if authority.as_str().contains('@') || authority.port().is_none() && authority.as_str() != authority.host() {
             return Err(INVALID_ENDPOINT.into());
         }
-        let (tls, default_port) = match uri.scheme_str() {
-            Some("http") => (None, 80),
-            Some("https") => (Some(one_shot::tls_config(trust::system_roots()?)?), 443),
+        let tls = match uri.scheme_str() {
+            Some("http") => None,
+            Some("https") => Some(one_shot::tls_config(trust::system_roots()?)?),
             _ => return Err(INVALID_ENDPOINT.into()),
         };
+
         Ok(Self {
             tls,
+            route: Route::for_uploads(&uri)?,
             authority: authority.to_string(),
-            host: authority.host().to_owned(),
-            port: authority.port_u16().unwrap_or(default_port),
             path: format!("{}{TRACES_PATH}", uri.path().trim_end_matches('/').trim_end_matches(TRACES_PATH)),
+            uri,
         })
     }
 
@@ -115,12 +117,9 @@ impl Collector {
     }
 
     async fn post(&self, body: Bytes, resolver: &Resolver) -> Result<Parts, String> {
-        let addresses = one_shot::resolve(resolver, &self.host, self.port).await.map_err(describe)?;
-        let socket = one_shot::connect(&addresses, Some(EXPORT_LIMIT / 3)).await.map_err(describe)?;
-        let stream: Stream = match &self.tls {
-            Some(config) => one_shot::tls(socket, Arc::clone(config), &self.host).await.map_err(describe)?,
-            None => Box::new(socket),
-        };
+        let tls = self.tls.clone().map(|config| Tls::new(config, "", "SSL_CERT_FILE"));
+        let stream = self.route.connect(resolver, tls, &self.uri).await?;
+
         let request =
             Request::post(&self.path).header(HOST, &self.authority).header(CONTENT_TYPE, "application/x-protobuf");
         let request = request.body(Full::new(body)).map_err(describe)?;
