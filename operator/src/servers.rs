@@ -9,6 +9,7 @@
 //! - Every request has a timeout.
 //! - A write that a server has responded to is never sent again, whatever the status.
 
+mod config_entries;
 mod connection;
 mod error;
 mod own_token;

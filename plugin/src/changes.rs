@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use lictor_client::{Client, ClientError};
+use lictor_types::history::source_field::SourceField;
 use lictor_types::history::{Actor, Change, Difference, HistoryPage, LIMIT_MAX, PATH, kind};
-use lictor_types::intention::AUDIT_SOURCE;
+use lictor_types::intention_rule::is_audit_mode;
 use lictor_types::namespaced;
 
 use crate::cluster::Cluster;
@@ -151,12 +152,8 @@ fn respelt(change: &Change, spelling: &Spelling) -> Change {
 /// Replaces the name of the intention's source in a field such as `Sources[shop_web].Action`.
 pub(crate) fn respell_source(changed: &mut Difference, show: impl Fn(&str) -> String) {
     // The field of audit mode is recognized by its source.
-    if audit_field(&changed.field).is_some() {
-        return;
-    }
-
-    if let Some((source, rest)) = changed.field.strip_prefix("Sources[").and_then(|field| field.split_once(']')) {
-        changed.field = format!("Sources[{}]{rest}", show(source));
+    if let Some(field) = SourceField::parse(&changed.field).filter(|field| !field.is_of_audit_mode()) {
+        changed.field = field.with_source(&show(field.source));
     }
 }
 
@@ -168,7 +165,7 @@ fn text(change: &Change) -> String {
     let head = format!("{time}  {action} {kind} {name}{namespace}  by {}", actor(&change.actor));
 
     // Audit mode is stored as a source, whose action says all.
-    let is_shown = |changed: &&Difference| audit_field(&changed.field).is_none_or(|field| field == "Action");
+    let is_shown = |changed: &&Difference| audit_field(&changed.field).is_none_or(|field| field.is_action());
     let fields = change.differences.iter().filter(is_shown).map(|changed| format!("    {}", difference(changed)));
     Vec::from_iter([head].into_iter().chain(fields).map(|line| escape(&line.replace('\n', "\\n")))).join("\n")
 }
@@ -196,7 +193,9 @@ pub(crate) fn actor(actor: &Actor) -> String {
 
 pub(crate) fn difference(Difference { field, old, new, .. }: &Difference) -> String {
     match (old, new) {
-        (_, Some(action)) if audit_field(field).is_some() && action == "deny" => "audit mode on".to_owned(),
+        (_, Some(action)) if audit_field(field).is_some_and(|field| is_audit_mode(field.source, action)) => {
+            "audit mode on".to_owned()
+        }
         (Some(_), _) if audit_field(field).is_some() => "audit mode off".to_owned(),
         (Some(old), Some(new)) => format!("{field}: {old} -> {new}"),
         (None, Some(new)) => format!("{field}: added {new}"),
@@ -205,9 +204,9 @@ pub(crate) fn difference(Difference { field, old, new, .. }: &Difference) -> Str
     }
 }
 
-/// The field within the source that stands for audit mode, if `field` is one of those.
-fn audit_field(field: &str) -> Option<&str> {
-    field.strip_prefix("Sources[")?.strip_prefix(AUDIT_SOURCE)?.strip_prefix("].")
+/// `field`, if it is of the source that stands for audit mode.
+fn audit_field(field: &str) -> Option<SourceField<'_>> {
+    SourceField::parse(field).filter(SourceField::is_of_audit_mode)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Which ports of a mesh pod accept connections without mTLS.
 
-use serde_json::Value;
+use lictor_types::policy::{CommonDefaults, Listed, MutualTlsMode};
 
 use crate::Result;
 use crate::servers::Servers;
@@ -13,8 +13,8 @@ pub(crate) const ADMIT_PLAIN_TEXT: &str = "list the port in the pod's annotation
 /// The config entries of a datacenter that set `mutualTLSMode`.
 #[derive(Default)]
 pub(crate) struct MtlsModes {
-    pub service_defaults: Vec<Value>,
-    pub proxy_defaults: Value,
+    pub service_defaults: Vec<Listed<CommonDefaults>>,
+    pub proxy_defaults: Listed<CommonDefaults>,
 }
 
 impl MtlsModes {
@@ -34,8 +34,8 @@ impl MtlsModes {
     }
 
     pub(crate) fn is_permissive(&self, service: &str) -> bool {
-        let own = self.service_defaults.iter().filter(|entry| entry["Name"] == service);
-        let mut modes = own.chain([&self.proxy_defaults]).filter_map(|entry| entry["MutualTLSMode"].as_str());
-        modes.find(|mode| !mode.is_empty()) == Some("permissive")
+        let own = self.service_defaults.iter().filter(|entry| entry.header.name == service);
+        let mut modes = own.chain([&self.proxy_defaults]).map(|entry| &entry.mutual_tls_mode);
+        modes.find(|mode| mode.is_set()) == Some(&MutualTlsMode::Permissive)
     }
 }

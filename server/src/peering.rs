@@ -44,6 +44,7 @@ use lictor_state::published::Published;
 use lictor_state::{ExtendedChange, Store};
 use lictor_types::config_entry::ConfigEntry;
 use lictor_types::error::ErrorKind;
+use lictor_types::policy::ExportedServices;
 use lictor_types::{Access, ApiError, Command, ConfigKind, NodeName, Requirement, Resource, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -119,10 +120,10 @@ pub(crate) fn admit_write(store: &Store, rules: &Rules, command: &Command) -> Re
 }
 
 fn check_consumers(exports: &ConfigEntry) -> Result<(), ApiError> {
-    let services = exports.field("Services").as_array().into_iter().flatten();
-    let consumers = services.flat_map(|service| service["Consumers"].as_array().into_iter().flatten());
-    for peer in consumers.filter_map(|consumer| consumer["Peer"].as_str()) {
-        if !peer.is_empty() && !names::is_label(peer) {
+    let exports: ExportedServices = exports.view().map_err(|error| ApiError::bad_request(error.to_string()))?;
+
+    for peer in exports.services.iter().flat_map(|export| export.peers()) {
+        if !names::is_label(peer) {
             return Err(ApiError::bad_request(format!(
                 "no peering can have the name {peer:?}: use lower-case letters, digits and hyphens"
             )));

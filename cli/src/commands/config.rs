@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use lictor_client::encode_path;
+use lictor_types::policy::{Header, Listed};
 use serde_json::Value;
 
 use super::service_names::ServiceNames;
@@ -114,8 +115,8 @@ fn path_of(kind: &str, name: &str) -> String {
 /// The warning for a change of an entry that the operator manages, and restores.
 pub(super) async fn owner_warning(api: &Api, kind: &str, name: &str) -> Option<String> {
     // If the entry cannot be read, the change reports the cause.
-    let entry: Value = api.find(&path_of(kind, name), &[]).await.ok()??;
-    let owner = entry["Meta"][OWNER_META].as_str()?;
+    let entry: Listed<Header> = api.find(&path_of(kind, name), &[]).await.ok()??;
+    let owner = entry.meta.get(OWNER_META)?;
 
     Some(format!(
         "the operator manages {kind}/{name} for {owner}, and undoes this change within seconds; change that resource instead"

@@ -7,10 +7,12 @@ use lictor_client::{ClientError, encode_path};
 use lictor_plugin::spelling::Spelling;
 use lictor_proxy_config::intentions::{ListedIntention, from_listing};
 use lictor_types::SourceIntention;
-use lictor_types::intention::{AUDIT_SOURCE, decide};
+use lictor_types::intention::{IntentionPermission, decide};
 use lictor_types::intention_ports::{self, PortSelector};
+use lictor_types::intention_rule::{Permission, Rule, is_audit_mode};
+use lictor_types::policy::{Listed, SourceList};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::config::owner_warning;
 use super::service_names::ServiceNames;
@@ -181,8 +183,7 @@ impl IntentionJson {
         let mut readable = self.clone();
         readable.destination_name = spelling.show(&self.destination_name);
 
-        // Audit mode is stored as the denial of a reserved source.
-        if self.source_name == AUDIT_SOURCE && self.action == "deny" {
+        if is_audit_mode(&self.source_name, &self.action) {
             readable.source_name = "(unmatched)".to_owned();
             readable.action = "audit mode".to_owned();
         } else {
@@ -288,13 +289,13 @@ async fn check(api: &Api, flags: &PairFlags) -> Result<Output, Failure> {
 fn partial_allow(source: &SourceIntention) -> Option<String> {
     const WHY: &str = "'kubectl lictor why' evaluates one";
 
-    match source.port_rule() {
-        Some(rule) => {
-            let ports = intention_ports::describe(&rule.ports);
+    match source.rule() {
+        Rule::Ports { ports, .. } => {
+            let ports = intention_ports::describe(&ports);
             Some(format!("the intention has the ports {ports}, so calls there may be allowed; {WHY}"))
         }
-        None if source.permissions.is_empty() => None,
-        None => Some(format!("L7 permissions decide on each request, so some may be allowed; {WHY}")),
+        Rule::Permissions(_) => Some(format!("L7 permissions decide on each request, so some may be allowed; {WHY}")),
+        _ => None,
     }
 }
 
@@ -356,13 +357,9 @@ async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
 async fn requires_jwt(api: &Api, destination: &str) -> bool {
     let path = format!("/v1/config/service-intentions/{}", encode_path(destination));
     // If the entry cannot be read, the write reports the cause.
-    let entry: Value = api.find(&path, &[]).await.ok().flatten().unwrap_or_default();
-    let sources = entry["Sources"].as_array().into_iter().flatten();
-    let permissions =
-        sources.filter_map(|source| source["Permissions"].as_array().or(source["PortPermissions"].as_array()));
-    let permissions = permissions.flatten();
-    let mut conditions = permissions.filter_map(|it| serde_json::from_value(it["HTTP"].clone()).ok());
-    conditions.any(|it| !lictor_types::intention_jwt::split(&it).1.is_empty())
+    let entry: Listed<SourceList> = api.find(&path, &[]).await.ok().flatten().unwrap_or_default();
+
+    entry.sources.iter().flat_map(|source| source.intention()).any(|source| source.rule().jwts().next().is_some())
 }
 
 /// Writes an intention. One with metadata goes through the ID-based API, because the name-based API accepts none.
@@ -453,19 +450,18 @@ async fn get(api: &Api, flags: &ChosenFlags) -> Result<Output, Failure> {
     Ok(Output::lines(lines))
 }
 
-/// Moves the JWTs that a permission requires from the header conditions that store them into the field `JWT`.
-fn with_jwt_field(mut permission: Value) -> Value {
-    let Ok(stored) = serde_json::from_value(permission["HTTP"].clone()) else { return permission };
-    let (conditions, requirements) = lictor_types::intention_jwt::split(&stored);
+/// A permission as users write it, with the JWTs that it requires in the field `JWT`.
+fn with_jwt_field(stored: Value) -> Value {
+    let Ok(permission) = IntentionPermission::deserialize(&stored) else { return stored };
+    let Permission { action, conditions, jwts, .. } = Permission::from(&permission);
 
-    permission["JWT"] = match &requirements[..] {
-        [] => return permission,
-        [only] => serde_json::json!(only),
+    let jwt = match &jwts[..] {
+        [] => return stored,
+        [only] => json!(only),
         // The entry's requirement and the permission's own must both hold.
-        all => serde_json::json!(all),
+        all => json!(all),
     };
-    permission["HTTP"] = serde_json::json!(conditions);
-    permission
+    json!({ "Action": action, "HTTP": conditions, "JWT": jwt })
 }
 
 async fn list(api: &Api, format: Format) -> Result<Output, Failure> {
@@ -502,13 +498,14 @@ async fn matching(api: &Api, flags: &MatchFlags) -> Result<Output, Failure> {
         && let Some(matched) = response.get_mut(&*name).and_then(Value::as_array_mut)
     {
         let all: Vec<Value> = api.get(ALL, &[]).await.map_err(failed())?;
-        for intention in all {
-            let is_match = [&*name, "*"].iter().any(|destination| intention["DestinationName"] == *destination);
-            if is_match && intention.get("SourcePeer").is_some() && !matched.contains(&intention) {
-                matched.push(intention);
+        let read = |json: &Value| IntentionJson::deserialize(json).unwrap_or_default();
+        for json in all {
+            let IntentionJson { source_peer, destination_name, .. } = read(&json);
+            if [&*name, "*"].contains(&&*destination_name) && !source_peer.is_empty() && !matched.contains(&json) {
+                matched.push(json);
             }
         }
-        matched.sort_by_key(|intention| std::cmp::Reverse(intention["Precedence"].as_u64()));
+        matched.sort_by_cached_key(|json| std::cmp::Reverse(read(json).precedence));
     }
 
     if flags.view.format == Format::Json {

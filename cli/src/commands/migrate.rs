@@ -1,5 +1,6 @@
 //! `lictor migrate`: the move from Consul and consul-k8s.
 
+mod json;
 mod paths;
 mod peer;
 mod plan;

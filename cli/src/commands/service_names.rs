@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use lictor_plugin::spelling::Spelling;
-use lictor_types::intention::AUDIT_SOURCE;
+use lictor_types::intention_rule::is_reserved_name;
 use lictor_types::namespaced::{join, split};
 use serde::de::IgnoredAny;
 
@@ -91,7 +91,7 @@ impl ServiceNames {
     }
 
     fn is_literal(&self, written: &str) -> bool {
-        written == AUDIT_SOURCE || self.registered.iter().any(|name| name.eq_ignore_ascii_case(written))
+        is_reserved_name(written) || self.registered.iter().any(|name| name.eq_ignore_ascii_case(written))
     }
 
     fn has_namespace(&self, namespace: &str) -> bool {

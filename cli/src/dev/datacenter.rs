@@ -26,6 +26,7 @@ use lictor_runtime::{Rng, Tasks};
 use lictor_server::boot::{RunningAgent, ServerDeps, run_agent, run_server_through};
 use lictor_server::material;
 use lictor_sidecar::{ServiceCheck, ServiceSpec, Sidecar, SidecarSettings, UpstreamSpec};
+use lictor_types::Action;
 use lictor_types::{Credential, Query, QueryOptions};
 use serde::Deserialize;
 use serde_json::json;
@@ -129,8 +130,8 @@ impl Datacenter {
 
         self.stage = "waiting for the client agent";
         let api = api(plan.http)?;
-        let allowed = until(|| create_intention(&api, "web", "api", "allow")).await;
-        until(|| create_intention(&api, "web", CANARY, "allow")).await;
+        let allowed = until(|| create_intention(&api, "web", "api", Action::Allow)).await;
+        until(|| create_intention(&api, "web", CANARY, Action::Allow)).await;
         self.stage = "starting the sidecars";
         self.start_sidecars(sidecars(plan, canary, home, &*self.deps.rng, &shared)?).await?;
         self.stage = "waiting for the checks of web and api";
@@ -224,7 +225,7 @@ fn api(port: u16) -> Result<Client, Failure> {
 }
 
 /// Creates an intention, unless one exists from a previous run. Returns whether the call is allowed.
-async fn create_intention(api: &Client, source: &str, destination: &str, action: &str) -> Result<bool, ClientError> {
+async fn create_intention(api: &Client, source: &str, destination: &str, action: Action) -> Result<bool, ClientError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Decided {
@@ -237,7 +238,7 @@ async fn create_intention(api: &Client, source: &str, destination: &str, action:
         Ok((Decided { action }, _)) => Ok(action == "allow"),
         Err(error) if error.is_not_found() => {
             let _: bool = api.put_json(EXACT, &pair, &json!({ "Action": action })).await?;
-            Ok(action == "allow")
+            Ok(action == Action::Allow)
         }
         Err(error) => Err(error),
     }

@@ -4,7 +4,7 @@ use lictor_peering::{PeerSources, PeeredIntentions};
 use lictor_types::command::IntentionsSet;
 use lictor_types::config_entry::{ConfigEntrySet, is_intentions};
 use lictor_types::intention_jwt::{self, JwtRequirement};
-use lictor_types::intention_ports::{self, PortSelector};
+use lictor_types::intention_ports::PortSelector;
 use lictor_types::{ApiError, Command, ConfigEntry, ConfigKind, Index, ServiceIntentions, SourceIntention};
 use serde_json::Value;
 
@@ -115,11 +115,10 @@ pub fn confine(
     destination: &str,
     location: &str,
 ) -> Result<(), ApiError> {
-    // It would turn a denial into an allow. An agent of 0.5.0 shows a source with ports that way.
-    if source.own_meta.contains_key(intention_ports::META_KEY) {
+    // An agent of 0.5.0 shows a source with ports that way.
+    if let Some(key) = source.reserved_meta_key() {
         return Err(ApiError::failed(format!(
-            "{location}the meta key {:?} is reserved: remove it, and write Ports to allow ports",
-            intention_ports::META_KEY
+            "{location}the meta key {key:?} is reserved: remove it, and write Ports to allow ports"
         )));
     }
     // The servers check this only for permissions without ports.
@@ -259,7 +258,7 @@ mod tests {
         let empty = write(&json!({"Name": "web", "Action": "allow", "Ports": []})).unwrap_err();
         assert!(empty.text.starts_with("Sources[0].Ports is empty"), "{empty}");
 
-        let stored_form = json!({intention_ports::META_KEY: r#"{"Ports":[80]}"#});
+        let stored_form = json!({"lictor-ports": r#"{"Ports":[80]}"#});
         let disguised = write(&json!({"Name": "web", "Action": "deny", "LegacyMeta": stored_form})).unwrap_err();
         assert!(disguised.text.contains("is reserved"), "{disguised}");
     }

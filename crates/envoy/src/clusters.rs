@@ -26,6 +26,7 @@ use envoy_types::pb::google::protobuf::{Any, UInt64Value};
 use envoy_types::util::pack_any;
 use lictor_types::CheckServiceNode;
 use lictor_types::discovery_chain::{ChainTarget, CompiledChain};
+use lictor_types::policy::proxy_config::CONNECT_TIMEOUT_MS;
 use lictor_types::service::KIND_CONNECT_PROXY;
 
 use crate::resources::same_stream;
@@ -186,7 +187,7 @@ fn outside(
 
 /// A gateway's destination cluster. Envoy resolves hostnames through DNS.
 fn destination_cluster(snapshot: &ProxySnapshot, name: String, instances: &[CheckServiceNode]) -> Cluster {
-    let timeout = Settings::of(&snapshot.proxy.proxy.config).milliseconds("connect_timeout_ms");
+    let timeout = Settings::of(&snapshot.proxy.proxy.config).milliseconds(CONNECT_TIMEOUT_MS);
     let cluster = Cluster {
         connect_timeout: Some(protobuf::duration(timeout.unwrap_or(GATEWAY_CONNECT_TIMEOUT))),
         outlier_detection: Some(OutlierDetection::default()),

@@ -14,6 +14,7 @@
 use envoy_types::pb::envoy::config::cluster::v3::Cluster;
 use envoy_types::pb::envoy::config::listener::v3::{FilterChain, Listener};
 use envoy_types::pb::google::protobuf::Any;
+use lictor_types::policy::proxy_config::{ENVOY_CLUSTER_JSON, ENVOY_LISTENER_JSON, PROTOCOL};
 use lictor_types::service::KIND_CONNECT_PROXY;
 use prost::{Message, Name};
 use serde_json::{Map, Value};
@@ -51,7 +52,7 @@ pub(crate) fn replace(snapshot: &ProxySnapshot, closed: &[Direction], resources:
 
         // An upstream without a local port or socket has no listener.
         if let Some(ours) = listeners::for_upstream(upstream).filter(|_| !closed.contains(&Direction::Outbound)) {
-            let replaced = replace_listener(&settings, "envoy_listener_json", &ours, encoded::<Listener>, resources);
+            let replaced = replace_listener(&settings, ENVOY_LISTENER_JSON, &ours, encoded::<Listener>, resources);
             problems.extend(replaced.err().map(of_upstream));
         }
         if upstream.chain.is_default {
@@ -82,7 +83,7 @@ fn replace_clusters(
     upstream: &UpstreamSnapshot,
     resources: &mut Resources,
 ) -> Result<(), String> {
-    read(&Settings::of(&upstream.upstream.config), "envoy_cluster_json", |written| {
+    read(&Settings::of(&upstream.upstream.config), ENVOY_CLUSTER_JSON, |written| {
         for Cluster { name, transport_socket, .. } in clusters::of_upstream(snapshot, upstream) {
             put_cluster(resources, &Cluster { name, transport_socket, ..Cluster::default() }, written)?;
         }
@@ -143,7 +144,7 @@ fn put_listener(
 /// they deny, as for a TCP service.
 fn guarded(snapshot: &ProxySnapshot, mut written: Map<String, Value>) -> Result<Vec<u8>, String> {
     let mut snapshot = snapshot.clone();
-    snapshot.proxy.proxy.config.set("protocol", "tcp".into());
+    snapshot.proxy.proxy.config.set(PROTOCOL, "tcp".into());
     let first = FilterChain { filters: listeners::guards(&snapshot), ..FilterChain::default() }.encode_to_vec();
     let last = FilterChain { transport_socket: Some(tls::for_callers(&snapshot)), ..FilterChain::default() };
     let last = last.encode_to_vec();

@@ -14,11 +14,13 @@ use envoy_types::pb::envoy::extensions::filters::network::http_connection_manage
 };
 use envoy_types::util::pack_any;
 use lictor_types::gateway::KIND_API_GATEWAY;
+use lictor_types::policy::EnvoyExtension;
 use lictor_types::service::KIND_CONNECT_PROXY;
 use prost::{Message, Name};
 
 use crate::{ProxySnapshot, listeners};
 use lictor_proxy_config::Settings;
+use lictor_proxy_config::guards::extensions;
 
 const LUA: &str = "builtin/lua";
 
@@ -31,16 +33,12 @@ pub(crate) enum Direction {
     Outbound,
 }
 
-fn extensions(snapshot: &ProxySnapshot) -> impl Iterator<Item = Settings<'_>> {
-    snapshot.proxy.proxy.envoy_extensions.iter().flat_map(|list| Settings::each(&list.0))
-}
-
 /// An extension's direction and Lua script.
-fn program<'a>(extension: &Settings<'a>) -> Result<(Direction, &'a str), &'static str> {
-    if extension.text("Name") != LUA {
+fn program(extension: &EnvoyExtension) -> Result<(Direction, &str), &'static str> {
+    if extension.name != LUA {
         return Err("it is not supported");
     }
-    let arguments = extension.within("Arguments").unwrap_or_default();
+    let arguments = Settings::from_json(&extension.arguments);
     let direction = match arguments.text("Listener") {
         "inbound" => Direction::Inbound,
         "outbound" => Direction::Outbound,
@@ -60,9 +58,9 @@ pub(crate) fn unusable(snapshot: &ProxySnapshot) -> Vec<(Direction, String)> {
     }
 
     let mut unusable = Vec::new();
-    for extension in extensions(snapshot).filter(|extension| extension.truth("Required")) {
-        let Err(why) = program(&extension) else { continue };
-        let arguments = extension.within("Arguments").unwrap_or_default();
+    for extension in extensions(&snapshot.proxy).iter().filter(|extension| extension.required) {
+        let Err(why) = program(extension) else { continue };
+        let arguments = Settings::from_json(&extension.arguments);
         // It guards no sidecar, although `proxy-defaults` reaches them too.
         if arguments.text("ProxyType") == KIND_API_GATEWAY {
             continue;
@@ -72,7 +70,7 @@ pub(crate) fn unusable(snapshot: &ProxySnapshot) -> Vec<(Direction, String)> {
         let (direction, traffic) =
             if is_outbound { (Direction::Outbound, "outbound") } else { (Direction::Inbound, "inbound") };
 
-        let name = extension.text("Name");
+        let name = &extension.name;
         let problem = format!("EnvoyExtensions: {name} is required, but {why}, so {traffic} calls are rejected");
         unusable.push((direction, problem));
     }
@@ -82,7 +80,8 @@ pub(crate) fn unusable(snapshot: &ProxySnapshot) -> Vec<(Direction, String)> {
 
 /// Adds the scripts for `direction` to `listener`, after RBAC and just before the router.
 pub(crate) fn extended(snapshot: &ProxySnapshot, direction: Direction, mut listener: Listener) -> Listener {
-    let programs = extensions(snapshot).filter_map(|it| program(&it).ok()).filter(|(of, _)| *of == direction);
+    let extensions = extensions(&snapshot.proxy);
+    let programs = extensions.iter().flat_map(program).filter(|(of, _)| *of == direction);
     let programs: Vec<HttpFilter> = programs.map(|(_, script)| lua(script)).collect();
     if programs.is_empty() {
         return listener;

@@ -28,6 +28,7 @@ use envoy_types::pb::google::protobuf::UInt64Value;
 use envoy_types::util::pack_any;
 use lictor_types::discovery_chain::{CompiledChain, DEFAULT};
 use lictor_types::gateway::{KIND_INGRESS_GATEWAY, KIND_MESH_GATEWAY, KIND_TERMINATING_GATEWAY};
+use lictor_types::policy::proxy_config::{BALANCE_INBOUND_CONNECTIONS, BALANCE_OUTBOUND_CONNECTIONS};
 use lictor_types::service::Upstream;
 use prost::Name;
 
@@ -90,7 +91,7 @@ pub(crate) fn for_callers(snapshot: &ProxySnapshot) -> Listener {
     let settings = Settings::of(&proxy.proxy.config);
     Listener {
         traffic_direction: TrafficDirection::Inbound.into(),
-        connection_balance_config: balance(settings.text("balance_inbound_connections")),
+        connection_balance_config: balance(settings.text(BALANCE_INBOUND_CONNECTIONS)),
         filter_chains: vec![inbound_chain(snapshot, PUBLIC, names::LOCAL_APP)],
         ..at(PUBLIC, host(snapshot), settings.port("bind_port").unwrap_or(proxy.port))
     }
@@ -205,7 +206,7 @@ pub(crate) fn for_upstream(snapshot: &UpstreamSnapshot) -> Option<Listener> {
         }
     };
     Some(Listener {
-        connection_balance_config: balance(settings.text("balance_outbound_connections")),
+        connection_balance_config: balance(settings.text(BALANCE_OUTBOUND_CONNECTIONS)),
         ..outbound(listener, to_upstream(snapshot)?)
     })
 }

@@ -21,19 +21,9 @@ use envoy_types::pb::envoy::r#type::matcher::v3::string_matcher::MatchPattern;
 use lictor_proxy_config::{self as plan, Destination, HashInput, HeaderChanges, Match, Rewrite};
 use lictor_types::discovery_chain::{ChainStep, CompiledChain};
 use lictor_types::gateway::KIND_INGRESS_GATEWAY;
-use serde::Deserialize;
+use lictor_types::policy::IngressService;
 
 use crate::{ProxySnapshot, UpstreamSnapshot, listeners, matchers, names, protobuf};
-
-/// An ingress gateway's settings for one service.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Exposed {
-    /// Empty means `SERVICE.ingress.*`.
-    hosts: Vec<String>,
-    request_headers: HeaderChanges,
-    response_headers: HeaderChanges,
-}
 
 /// The routes of every HTTP-based upstream.
 pub(crate) fn routes(snapshot: &ProxySnapshot) -> Vec<RouteConfiguration> {
@@ -49,8 +39,12 @@ fn of_ports<'a>(upstreams: impl Iterator<Item = &'a UpstreamSnapshot>) -> Vec<Ro
     let mut ports = BTreeMap::<u16, Vec<VirtualHost>>::new();
     for UpstreamSnapshot { upstream, chain, .. } in upstreams {
         let name = names::upstream(upstream);
-        let Exposed { hosts, request_headers, response_headers } =
-            serde_json::from_value(upstream.config.to_map().into()).unwrap_or_default();
+        // The default hosts would be others than the entry's.
+        let Ok(service) = IngressService::from_upstream_config(upstream.config.as_map()) else { continue };
+        let hosts = service.hosts;
+        let request_headers = HeaderChanges::from_view(service.request_headers.as_ref());
+        let response_headers = HeaderChanges::from_view(service.response_headers.as_ref());
+
         ports.entry(upstream.local_bind_port).or_default().push(VirtualHost {
             domains: if hosts.is_empty() { vec![format!("{name}.ingress.*")] } else { without_ports(&hosts) },
             name,

@@ -25,11 +25,11 @@ use envoy_types::util::pack_any;
 use lictor_types::config_entry::CIPHER_SUITES;
 use lictor_types::discovery_chain::ChainTarget;
 use lictor_types::gateway::GatewayService;
+use lictor_types::policy::{MeshTls, TlsLimits, TlsVersion, View};
 use prost::{Message, Name};
 
 use crate::resources::same_stream;
 use crate::{ProxySnapshot, matchers, names, protobuf, rbac};
-use lictor_proxy_config::Settings;
 
 /// The proxy's certificate, those of the services that it is a gateway to, and the roots.
 pub(crate) fn secrets(snapshot: &ProxySnapshot) -> Vec<Secret> {
@@ -65,7 +65,7 @@ pub(crate) fn for_callers(snapshot: &ProxySnapshot) -> TransportSocket {
     socket(DownstreamTlsContext {
         common_tls_context: Some(CommonTlsContext {
             alpn_protocols: offered.iter().map(|&protocol| protocol.into()).collect(),
-            ..expecting(snapshot, "Incoming", MatchPattern::SafeRegex(callers))
+            ..expecting(snapshot, mesh_tls(snapshot).incoming, MatchPattern::SafeRegex(callers))
         }),
         require_client_certificate: Some(protobuf::truth(true)),
         disable_stateful_session_resumption: true,
@@ -79,7 +79,7 @@ pub(crate) fn toward(snapshot: &ProxySnapshot, target: &ChainTarget) -> Transpor
     let ChainTarget { datacenter, service, .. } = target;
     let id = format!("spiffe://{}/ns/default/dc/{datacenter}/svc/{service}", snapshot.trust_domain);
     socket(UpstreamTlsContext {
-        common_tls_context: Some(expecting(snapshot, "Outgoing", MatchPattern::Exact(id))),
+        common_tls_context: Some(expecting(snapshot, mesh_tls(snapshot).outgoing, MatchPattern::Exact(id))),
         sni: target.sni.clone(),
         max_session_keys: Some(protobuf::number(0)),
         ..UpstreamTlsContext::default()
@@ -126,16 +126,20 @@ fn named(san_type: SanType, name: MatchPattern) -> SubjectAltNameMatcher {
     }
 }
 
-/// The TLS parameters for a direction, `Incoming` or `Outgoing`, of the `mesh` entry.
-fn versions(snapshot: &ProxySnapshot, direction: &str) -> TlsParameters {
-    let settings = Settings::of(&snapshot.mesh_tls).within(direction).unwrap_or_default();
-    let configured =
-        |name| TlsProtocol::from_str_name(settings.text(name)).filter(|version| *version != TlsProtocol::TlsAuto);
+fn mesh_tls(snapshot: &ProxySnapshot) -> MeshTls {
+    MeshTls::from_opaque(&snapshot.mesh_tls).unwrap_or_else(|_| MeshTls::closed())
+}
+
+/// The TLS parameters for one direction of the `mesh` entry.
+fn versions(limits: &TlsLimits) -> TlsParameters {
+    let configured = |version: &TlsVersion| {
+        TlsProtocol::from_str_name(version.as_str()).filter(|version| *version != TlsProtocol::TlsAuto)
+    };
     // Envoy's default outbound maximum is TLS 1.2, but the built-in sidecars require 1.3.
-    let most = configured("TLSMaxVersion").unwrap_or(TlsProtocol::TlSv13);
-    let least = configured("TLSMinVersion").unwrap_or_else(|| TlsProtocol::TlSv12.min(most));
-    let suites = settings.texts("CipherSuites");
-    let suites = suites.filter_map(|suite| CIPHER_SUITES.iter().find(|(name, _)| *name == suite));
+    let most = configured(&limits.max_version).unwrap_or(TlsProtocol::TlSv13);
+    let least = configured(&limits.min_version).unwrap_or_else(|| TlsProtocol::TlSv12.min(most));
+    let suites = limits.cipher_suites.iter().filter_map(|suite| CIPHER_SUITES.iter().find(|(name, _)| name == suite));
+
     TlsParameters {
         tls_minimum_protocol_version: least.into(),
         tls_maximum_protocol_version: most.into(),
@@ -145,14 +149,14 @@ fn versions(snapshot: &ProxySnapshot, direction: &str) -> TlsParameters {
 }
 
 /// A TLS context that presents the leaf and requires a mesh certificate matching `id`.
-fn expecting(snapshot: &ProxySnapshot, direction: &str, id: MatchPattern) -> CommonTlsContext {
+fn expecting(snapshot: &ProxySnapshot, limits: Option<TlsLimits>, id: MatchPattern) -> CommonTlsContext {
     let secret = |name: String| SdsSecretConfig { name, sds_config: Some(same_stream()) };
     let expected = CertificateValidationContext {
         match_typed_subject_alt_names: vec![named(SanType::Uri, id)],
         ..CertificateValidationContext::default()
     };
     CommonTlsContext {
-        tls_params: Some(versions(snapshot, direction)),
+        tls_params: Some(versions(&limits.unwrap_or_default())),
         tls_certificate_sds_secret_configs: vec![secret(names::leaf(snapshot))],
         validation_context_type: Some(ValidationContextType::CombinedValidationContext(
             CombinedCertificateValidationContext {

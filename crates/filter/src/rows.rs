@@ -138,10 +138,10 @@ fn intention_fields<T: IntentionRow>(of: &mut Fields<'_, T>) {
         .text("DestinationNS", |_| "default")
         .text("DestinationName", |row| &row.intention().destination)
         .text("SourceType", |row| &row.intention().source.kind)
-        .text("Action", |row| match row.intention().source.action_of_all() {
+        .text("Action", |row| match row.intention().source.rule().action() {
             Some(Action::Allow) => "allow",
-            Some(Action::Deny) if row.intention().source.port_rule().is_none() => "deny",
-            _ => "",
+            Some(Action::Deny) => "deny",
+            None => "",
         })
         .texts_by_key("Meta", |row| &row.intention().meta)
         .integer("Precedence", |row| row.intention().source.precedence.into());

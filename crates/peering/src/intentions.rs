@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use lictor_types::policy::{ListedSource, SourceList, Verbatim, View};
 use lictor_types::{Index, ServiceIntentions, SourceIntention};
 use minicbor::{Decode, Encode};
 use serde::{Serialize, Serializer};
@@ -48,15 +49,15 @@ impl Serialize for PeeredIntentions {
         if self.peers.is_empty() {
             return self.entry.serialize(serializer);
         }
-        let of_peers = self.peers.iter().flat_map(|(peer, sources)| {
-            sources.iter().map(move |source| {
-                let mut shown = json!(source);
-                shown["Peer"] = json!(peer);
-                shown
-            })
-        });
-        let mut shown = json!(self.entry);
-        shown["Sources"] = self.entry.sources.iter().map(|source| json!(source)).chain(of_peers).collect();
+
+        let local = self.entry.sources.iter().map(|source| ListedSource::encode(source, ""));
+        let of_peers = self
+            .peers
+            .iter()
+            .flat_map(|(peer, sources)| sources.iter().map(move |source| ListedSource::encode(source, peer)));
+
+        let mut shown = Verbatim::<SourceList>::from_json(&json!(self.entry)).map_err(serde::ser::Error::custom)?;
+        shown.edit(|list| list.sources = local.chain(of_peers).collect());
         shown.serialize(serializer)
     }
 }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use lictor_types::discovery_chain::{ChainStep, ChainTarget, CompiledChain};
 use lictor_types::json::Opaque;
+use lictor_types::policy::{BalancingPolicy, LoadBalancer, LocalityMode, PrioritizeByLocality, View, positive};
 use serde::{Deserialize, Serialize};
 
-use crate::{Endpoint, Settings};
+use crate::Endpoint;
 
 /// Envoy's bounds for `ring_hash`. It rejects a cluster that exceeds them.
 const RING_SIZE_MIN: u32 = 1024;
@@ -63,20 +64,22 @@ pub enum Balancing {
 }
 
 impl Balancing {
-    fn of(load_balancer: &Opaque) -> Self {
-        let settings = Settings::of(load_balancer);
-        let of = |config: &str, name: &str| settings.within(config)?.positive(name);
-        match settings.text("Policy") {
-            "least_request" => {
-                Self::LeastRequest { choices: of("LeastRequestConfig", "ChoiceCount").map(|choices| choices.max(2)) }
+    fn new(load_balancer: &Opaque) -> Self {
+        let LoadBalancer { policy, least_request_config, ring_hash_config, .. } =
+            LoadBalancer::from_opaque(load_balancer).unwrap_or_default();
+
+        match policy {
+            BalancingPolicy::LeastRequest => {
+                let choices = positive::<u32>(least_request_config.choice_count);
+                Self::LeastRequest { choices: choices.map(|choices| choices.max(2)) }
             }
-            "ring_hash" => {
-                let maximum = of("RingHashConfig", "MaximumRingSize").unwrap_or(RING_SIZE_MAX).min(RING_SIZE_MAX);
-                let minimum = of("RingHashConfig", "MinimumRingSize").unwrap_or(RING_SIZE_MIN).min(maximum);
+            BalancingPolicy::RingHash => {
+                let maximum = positive(ring_hash_config.maximum_ring_size).unwrap_or(RING_SIZE_MAX).min(RING_SIZE_MAX);
+                let minimum = positive(ring_hash_config.minimum_ring_size).unwrap_or(RING_SIZE_MIN).min(maximum);
                 Self::RingHash { minimum, maximum }
             }
-            "random" => Self::Random,
-            "maglev" => Self::Maglev,
+            BalancingPolicy::Random => Self::Random,
+            BalancingPolicy::Maglev => Self::Maglev,
             _ => Self::RoundRobin,
         }
     }
@@ -126,14 +129,17 @@ pub fn resolvers(chain: &CompiledChain) -> impl Iterator<Item = Resolver<'_>> {
     chain.nodes.values().filter_map(|node| {
         let ChainStep::Resolver(resolver) = &node.step else { return None };
         let target = |id: &String| chain.targets.get(id).filter(|target| target.peer.is_empty());
+        let locality = resolver.prioritize_by_locality.as_ref();
+        let locality = locality.and_then(|locality| PrioritizeByLocality::from_opaque(locality).ok());
+
         Some(Resolver {
             targets: [target(&resolver.target)?]
                 .into_iter()
                 .chain(resolver.failover.iter().filter_map(target))
                 .collect(),
             connect_timeout: Duration::from_nanos(resolver.connect_timeout_nanos),
-            balancing: node.load_balancer.as_ref().map(Balancing::of).unwrap_or_default(),
-            prefers_near: resolver.prioritize_by_locality.as_ref().is_some_and(|it| it.text("Mode") == "failover"),
+            balancing: node.load_balancer.as_ref().map(Balancing::new).unwrap_or_default(),
+            prefers_near: locality.is_some_and(|locality| locality.mode == LocalityMode::Failover),
         })
     })
 }

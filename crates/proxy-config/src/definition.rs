@@ -1,26 +1,10 @@
-//! Route, split and load balancer definitions, as stored in config entries.
+//! The conditions of a route and its changes to headers, as plans have them.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use lictor_types::duration;
 use lictor_types::intention::HeaderPermission;
+use lictor_types::policy::{HeaderMatch, HeaderModifiers, HttpMatch, QueryMatch, Verbatim};
 use serde::{Deserialize, Serialize};
-
-/// A route of a router.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct RouteDefinition {
-    pub(crate) r#match: RequestMatch,
-    pub(crate) destination: Destination,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct RequestMatch {
-    #[serde(rename = "HTTP")]
-    pub(crate) http: Match,
-}
 
 /// Request conditions. All must match. Empty strings and lists are no condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,21 +38,6 @@ pub struct Parameter {
     pub regex: String,
 }
 
-/// How matching requests are forwarded.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Destination {
-    pub(crate) prefix_rewrite: String,
-    pub(crate) request_timeout: String,
-    pub(crate) idle_timeout: String,
-    pub(crate) num_retries: u32,
-    pub(crate) retry_on_connect_failure: bool,
-    pub(crate) retry_on: Vec<String>,
-    pub(crate) retry_on_status_codes: Vec<u32>,
-    pub(crate) request_headers: HeaderChanges,
-    pub(crate) response_headers: HeaderChanges,
-}
-
 /// Header modifications, applied in the order remove, add, set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -81,45 +50,41 @@ pub struct HeaderChanges {
     pub remove: Vec<String>,
 }
 
-/// A split of a splitter.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct SplitDefinition {
-    pub(crate) request_headers: HeaderChanges,
-    pub(crate) response_headers: HeaderChanges,
+impl Match {
+    /// The conditions of a `service-router`'s route.
+    #[doc(hidden)]
+    pub fn from_view(view: &HttpMatch) -> Self {
+        let header = |HeaderMatch { name, present, exact, prefix, suffix, regex, invert, .. }| HeaderPermission {
+            name,
+            present,
+            exact,
+            prefix,
+            suffix,
+            regex,
+            invert,
+            ..HeaderPermission::default()
+        };
+        let parameter = |QueryMatch { name, exact, regex, .. }| Parameter { name, exact, regex };
+        let view = view.clone();
+
+        Self {
+            path_exact: view.path_exact,
+            path_prefix: view.path_prefix,
+            path_regex: view.path_regex,
+            case_insensitive: view.case_insensitive,
+            header: view.header.into_iter().map(header).collect(),
+            query_param: view.query_param.into_iter().map(parameter).collect(),
+            methods: view.methods,
+        }
+    }
 }
 
-/// Load balancer settings.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Balancer {
-    /// Empty unless the policy is hash-based.
-    pub(crate) hash_policies: Vec<Hash>,
-}
+impl HeaderChanges {
+    /// The changes that a config entry makes, if it has any.
+    #[doc(hidden)]
+    pub fn from_view(view: Option<&Verbatim<HeaderModifiers>>) -> Self {
+        let Some(view) = view else { return Self::default() };
 
-/// One input of the request hash.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Hash {
-    pub(crate) field: String,
-    pub(crate) field_value: String,
-    pub(crate) cookie_config: CookieConfig,
-    #[serde(rename = "SourceIP")]
-    pub(crate) source_ip: bool,
-    pub(crate) terminal: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct CookieConfig {
-    pub(crate) session: bool,
-    /// Nanoseconds.
-    #[serde(rename = "TTL")]
-    pub(crate) ttl: u64,
-    pub(crate) path: String,
-}
-
-/// Parses a timeout. `None` uses the proxy's default. Zero disables it, and is written as a negative duration.
-pub(crate) fn timeout(value: &str) -> Option<Duration> {
-    if value.starts_with('-') { Some(Duration::ZERO) } else { duration::parse(value).ok() }
+        Self { add: view.add.clone(), set: view.set.clone(), remove: view.remove.clone() }
+    }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use lictor_types::discovery_chain::ChainTarget;
+use lictor_types::policy::{Subset, View as _};
 use lictor_types::{CheckServiceNode, CheckStatus, Locality};
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +69,7 @@ pub struct View<'a> {
 impl View<'_> {
     /// Whether the subset of `target` has `OnlyPassing`.
     pub fn is_only_passing(target: &ChainTarget) -> bool {
-        target.subset.get("OnlyPassing").is_some_and(|it| it == true)
+        Subset::from_opaque(&target.subset).is_ok_and(|subset| subset.only_passing)
     }
 }
 

@@ -8,18 +8,16 @@ mod authorizer;
 
 use lictor_types::NodeService;
 use lictor_types::gateway::KIND_API_GATEWAY;
+use lictor_types::policy::proxy_config::RATE_LIMITS;
+use lictor_types::policy::{CLOSED_EXTENSION, EnvoyExtension, ProxyDefaults, ServiceDefaults, View};
 use lictor_types::service::KIND_CONNECT_PROXY;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 pub use self::authorizer::{Authorizer, AuthorizerTarget, HeaderNames};
 use crate::{InboundPlan, Match, Protocol, Settings};
 
 /// The one extension that the built-in proxy applies.
 pub const EXT_AUTHZ: &str = "builtin/ext-authz";
-/// The required extension by which the operator closes a service whose guards it could not store. Every release denies
-/// on a required extension that it does not know.
-pub const CLOSED: &str = "lictor/closed";
 /// Why a service with an authorizer accepts no TCP connection.
 pub const AUTHORIZER_NEEDS_HTTP: &str = "the service has an authorizer, which needs HTTP";
 const LISTENER_KEY: &str = "envoy_public_listener_json";
@@ -51,6 +49,14 @@ pub struct GuardedPlan {
 #[doc(hidden)]
 pub fn has_short_client_cert(proxy: &NodeService) -> bool {
     Settings::of(&proxy.proxy.config).truth("short_client_cert_header")
+}
+
+/// The `EnvoyExtensions` of a merged registration. One that cannot be decoded closes the service.
+pub fn extensions(proxy: &NodeService) -> Vec<EnvoyExtension> {
+    let decode =
+        |json| EnvoyExtension::from_json(json).unwrap_or_else(|_| EnvoyExtension::clone(&EnvoyExtension::closed()));
+
+    proxy.proxy.envoy_extensions.iter().flat_map(|list| &list.0).map(decode).collect()
 }
 
 impl GuardedPlan {
@@ -102,32 +108,33 @@ pub struct RateLimit {
 impl Guards {
     /// The guards of a merged registration.
     pub fn of(proxy: &NodeService) -> Self {
-        let extensions = proxy.proxy.envoy_extensions.iter().flat_map(|list| Settings::each(&list.0));
-        Self::read(&proxy.proxy.destination_service_name, extensions, &Settings::of(&proxy.proxy.config))
+        let config = Settings::of(&proxy.proxy.config);
+
+        Self::read(&proxy.proxy.destination_service_name, extensions(proxy).iter(), &config)
     }
 
-    /// The guards in a `proxy-defaults` entry, a `service-defaults` entry, or both in this order.
-    pub fn from_entries(service: &str, entries: &[&Value]) -> Self {
-        let mut merged = Self::default();
-        for entry in entries.iter().flat_map(|entry| Settings::each(std::slice::from_ref(*entry))) {
-            // A `service-defaults` entry has its limits at the top.
-            let guards = Self::read(service, entry.rows("EnvoyExtensions"), &entry.within("Config").unwrap_or(entry));
-            if !guards.rate_limits.is_empty() {
-                merged.rate_limits = guards.rate_limits;
-            }
-            merged.authorizers.extend(guards.authorizers);
-            merged.denials.extend(guards.denials);
-            merged.skipped.extend(guards.skipped);
-        }
-        merged
+    /// The guards that these entries give to `service`.
+    pub fn from_defaults(service: &str, global: &ProxyDefaults, own: &ServiceDefaults) -> Self {
+        let mut config = global.config.as_object().cloned().unwrap_or_default();
+        config.extend(own.proxy_config());
+        let extensions = global.envoy_extensions.iter().chain(&own.envoy_extensions).map(|extension| &**extension);
+
+        Self::read(service, extensions, &Settings::of(&config.into()))
     }
 
     /// The guards in the `EnvoyExtensions` and the proxy configuration of `service`.
-    pub fn read<'a>(service: &str, extensions: impl Iterator<Item = Settings<'a>>, config: &Settings<'_>) -> Self {
-        let limits = config.within("rate_limits").and_then(|it| it.within("InstanceLevel")).unwrap_or_default();
-        let rate_limits = limits.rows("Routes").chain([limits]).filter_map(|it| RateLimit::read(&it)).collect();
+    pub fn read<'a>(
+        service: &str,
+        extensions: impl Iterator<Item = &'a EnvoyExtension>,
+        config: &Settings<'_>,
+    ) -> Self {
+        let limits = config.within(RATE_LIMITS).and_then(|limits| limits.within("InstanceLevel")).unwrap_or_default();
+        let rate_limits = limits.rows("Routes").chain([limits]).filter_map(|limit| RateLimit::read(&limit)).collect();
+
         let mut guards = Self { rate_limits, ..Self::default() };
-        extensions.for_each(|extension| guards.add(service, &extension));
+        for extension in extensions {
+            guards.add(service, extension);
+        }
         if let Some(filter) = RESTRICTING_FILTERS.iter().find(|it| config.text(LISTENER_KEY).contains(*it)) {
             guards
                 .denials
@@ -147,16 +154,16 @@ impl Guards {
         self.denial(Traffic::Inbound).or(lacks_http.then_some(AUTHORIZER_NEEDS_HTTP))
     }
 
-    fn add(&mut self, service: &str, extension: &Settings<'_>) {
-        let name = extension.text("Name");
-        let arguments = extension.within("Arguments").unwrap_or_default();
+    fn add(&mut self, service: &str, extension: &EnvoyExtension) {
+        let name = extension.name.as_str();
+        let arguments = Settings::from_json(&extension.arguments);
         let is_outbound = ["Listener", "ListenerType"].iter().any(|key| arguments.text(key) == "outbound");
         let traffic = match arguments.text("ProxyType") {
             KIND_API_GATEWAY => Traffic::Gateway,
             "" | KIND_CONNECT_PROXY if is_outbound => Traffic::Outbound,
             _ => Traffic::Inbound,
         };
-        let is_required = extension.truth("Required");
+        let is_required = extension.required;
         // Envoy would apply an optional authorizer too, so leaving it out would open the service.
         let problem = match (name, traffic) {
             (EXT_AUTHZ, Traffic::Inbound) => match Authorizer::read(&arguments.within("Config").unwrap_or_default()) {
@@ -168,7 +175,7 @@ impl Guards {
             },
             (EXT_AUTHZ, Traffic::Gateway) => "does not apply to a Gateway: use externalAuth in a GatewayTrafficPolicy",
             (EXT_AUTHZ, Traffic::Outbound) => "applies only to inbound calls",
-            (CLOSED, _) => {
+            (CLOSED_EXTENSION, _) => {
                 "stands in for a guard that is not stored: see the condition Synced of the ServiceDefaults or ProxyDefaults"
             }
             _ if is_required => "is required, and needs Envoy",
@@ -192,7 +199,8 @@ impl RateLimit {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use lictor_types::json::OpaqueList;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -214,10 +222,15 @@ mod tests {
                 Some(Traffic::Outbound),
             ),
             (json!({"Name": "builtin/wasm", "Required": true}), Some(Traffic::Inbound)),
-            (json!({"Name": CLOSED, "Required": true}), Some(Traffic::Inbound)),
+            (json!({"Name": CLOSED_EXTENSION, "Required": true}), Some(Traffic::Inbound)),
             (json!({"Name": "builtin/wasm"}), None),
+            (json!({"Name": "builtin/wasm", "Required": "yes"}), Some(Traffic::Inbound)),
         ] {
-            let guards = Guards::read("api", Settings::each(std::slice::from_ref(&extension)), &Settings::default());
+            let mut proxy = NodeService::new("api-proxy".parse().unwrap());
+            proxy.proxy.envoy_extensions = Some(OpaqueList(vec![extension.clone()]));
+
+            let guards = Guards::of(&proxy);
+
             assert_eq!(guards.denials.first().map(|it| it.0), denied, "{extension}");
         }
     }

@@ -5,6 +5,10 @@ use std::time::Duration;
 use lictor_types::intention::IntentionPermission;
 use lictor_types::intention_ports::PortRule;
 use lictor_types::json::Opaque;
+use lictor_types::policy::proxy_config::{
+    LOCAL_CONNECT_TIMEOUT_MS, LOCAL_REQUEST_TIMEOUT_MS, MAX_INBOUND_CONNECTIONS, MAX_REQUEST_HEADERS_KB, PROTOCOL,
+};
+use lictor_types::policy::{EscapedSlashesAction, MeshHttp, RequestNormalization, UnderscoresAction, View};
 use lictor_types::{Action, Index, Intention, NodeService, SourceIntention};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -73,29 +77,31 @@ pub struct InboundSettings {
 
 impl Default for InboundSettings {
     fn default() -> Self {
-        Self::read(&Settings::default(), &Settings::default())
+        Self::read(&Settings::default(), &MeshHttp::default())
     }
 }
 
 impl InboundSettings {
     /// The settings of `proxy`. `mesh_http` is the `HTTP` section of the `mesh` config entry.
     pub fn of(proxy: &NodeService, mesh_http: &Opaque) -> Self {
-        Self::read(&Settings::of(&proxy.proxy.config), &Settings::of(mesh_http))
+        let mesh = MeshHttp::from_opaque(mesh_http).unwrap_or_else(|_| MeshHttp::closed());
+
+        Self::read(&Settings::of(&proxy.proxy.config), &mesh)
     }
 
-    fn read(config: &Settings<'_>, mesh: &Settings<'_>) -> Self {
-        let protocol = Protocol::named(&config.text("protocol").to_ascii_lowercase());
+    fn read(config: &Settings<'_>, mesh: &MeshHttp) -> Self {
+        let protocol = Protocol::named(&config.text(PROTOCOL).to_ascii_lowercase());
         let timeout = |name| config.number(name).map(|it| Duration::from_millis(it.into()));
-        let requests = Normalization::section(mesh).unwrap_or_default();
+
         Self {
             protocol,
-            connect_timeout: config.milliseconds("local_connect_timeout_ms").unwrap_or(LOCAL_CONNECT_TIMEOUT),
-            request_timeout: timeout("local_request_timeout_ms"),
+            connect_timeout: config.milliseconds(LOCAL_CONNECT_TIMEOUT_MS).unwrap_or(LOCAL_CONNECT_TIMEOUT),
+            request_timeout: timeout(LOCAL_REQUEST_TIMEOUT_MS),
             idle_timeout: timeout("local_idle_timeout_ms"),
-            max_connections: config.positive("max_inbound_connections"),
-            max_headers_kb: config.positive("max_request_headers_kb").map(|limit| limit.min(HEADERS_KB_MAX)),
-            normalization: Normalization::read(&requests),
-            forwards_client_cert: protocol != Protocol::Grpc && !mesh.truth("SanitizeXForwardedClientCert"),
+            max_connections: config.positive(MAX_INBOUND_CONNECTIONS),
+            max_headers_kb: config.positive(MAX_REQUEST_HEADERS_KB).map(|limit| limit.min(HEADERS_KB_MAX)),
+            normalization: mesh.normalization().map(Normalization::from_view).unwrap_or_default(),
+            forwards_client_cert: protocol != Protocol::Grpc && !mesh.sanitize_x_forwarded_client_cert,
         }
     }
 }
@@ -138,31 +144,23 @@ pub enum Underscores {
 }
 
 impl Normalization {
-    /// Whether `mesh_http`, the `HTTP` section of the `mesh` config entry, has a `RequestNormalization`, even an empty one.
+    /// The normalization that the `mesh` entry sets.
     #[doc(hidden)]
-    pub fn is_set(mesh_http: &Opaque) -> bool {
-        Self::section(&Settings::of(mesh_http)).is_some()
-    }
-
-    fn section<'a>(mesh_http: &Settings<'a>) -> Option<Settings<'a>> {
-        mesh_http.within("Incoming")?.within("RequestNormalization")
-    }
-
-    fn read(settings: &Settings<'_>) -> Self {
+    pub fn from_view(settings: &RequestNormalization) -> Self {
         Self {
-            keeps_path: settings.truth("InsecureDisablePathNormalization"),
-            merges_slashes: settings.truth("MergeSlashes"),
-            escaped_slashes: match settings.text("PathWithEscapedSlashesAction") {
-                "KEEP_UNCHANGED" => Some(EscapedSlashes::Keep),
-                "REJECT_REQUEST" => Some(EscapedSlashes::Reject),
-                "UNESCAPE_AND_REDIRECT" => Some(EscapedSlashes::Redirect),
-                "UNESCAPE_AND_FORWARD" => Some(EscapedSlashes::Unescape),
+            keeps_path: settings.insecure_disable_path_normalization,
+            merges_slashes: settings.merge_slashes,
+            escaped_slashes: match settings.path_with_escaped_slashes_action {
+                EscapedSlashesAction::Keep => Some(EscapedSlashes::Keep),
+                EscapedSlashesAction::Reject => Some(EscapedSlashes::Reject),
+                EscapedSlashesAction::Redirect => Some(EscapedSlashes::Redirect),
+                EscapedSlashesAction::Unescape => Some(EscapedSlashes::Unescape),
                 _ => None,
             },
-            underscores: match settings.text("HeadersWithUnderscoresAction") {
-                "ALLOW" => Some(Underscores::Allow),
-                "REJECT_REQUEST" => Some(Underscores::Reject),
-                "DROP_HEADER" => Some(Underscores::Drop),
+            underscores: match settings.headers_with_underscores_action {
+                UnderscoresAction::Allow => Some(Underscores::Allow),
+                UnderscoresAction::Reject => Some(Underscores::Reject),
+                UnderscoresAction::Drop => Some(Underscores::Drop),
                 _ => None,
             },
         }

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use lictor_types::intention::{AUDIT_SOURCE, IntentionPermission, WILDCARD, decide};
+use lictor_types::intention::{IntentionPermission, WILDCARD, decide};
 use lictor_types::intention_ports::PortSelector;
+use lictor_types::intention_rule::Rule;
 use lictor_types::{Action, Index, Intention, SourceIntention};
 use serde::Deserialize;
 
@@ -45,8 +46,7 @@ impl Fallback {
     /// `intentions` must include all that match `destination`.
     pub fn new(intentions: &[Intention], destination: &str, default_allow: bool) -> Self {
         let turns_on_audit_mode = |intention: &Intention| {
-            intention.source.name.eq_ignore_ascii_case(AUDIT_SOURCE)
-                && intention.source.action_of_all() == Some(Action::Deny)
+            intention.source.is_audit_mode()
                 && (intention.destination == WILDCARD || intention.destination.eq_ignore_ascii_case(destination))
         };
 
@@ -90,14 +90,16 @@ pub fn denies_every_request(intentions: &[Intention], source: &str, destination:
         return denies_unmatched;
     };
 
-    match &deciding.all_permissions()[..] {
-        [] => deciding.action == Action::Deny && deciding.port_rule().is_none(),
+    let rule = deciding.rule();
+    match rule.permissions() {
+        [] => matches!(rule, Rule::Deny | Rule::Audit),
         permissions => denies_unmatched && permissions.iter().all(|permission| permission.action == Action::Deny),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use lictor_types::intention::AUDIT_SOURCE;
     use serde_json::{Value, json};
 
     use super::*;

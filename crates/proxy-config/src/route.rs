@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use lictor_types::discovery_chain::{ChainRoute, ChainSplit, ChainStep, CompiledChain};
-use lictor_types::json::Opaque;
-use serde::de::DeserializeOwned;
+use lictor_types::policy::{
+    self, DecodeError, HashField, LoadBalancer, RouteDestination, ServiceRoute, ServiceSplit, SignedDuration, View,
+    positive,
+};
 use serde::{Deserialize, Serialize};
 
-use crate::definition::{self, Balancer, Hash, HeaderChanges, Match, RouteDefinition, SplitDefinition};
+use crate::definition::{HeaderChanges, Match};
 
 /// Which requests go where, and how.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,28 +123,42 @@ impl Route {
 }
 
 /// The routes of a chain, in order of precedence.
+///
+/// There are none if a definition cannot be decoded, because its requests would take a route that is not meant for them.
 pub fn routes(chain: &CompiledChain) -> Vec<Route> {
-    match chain.nodes.get(&chain.start).map(|node| &node.step) {
-        Some(ChainStep::Router(routes)) => routes.iter().filter_map(|it| route(chain, it)).collect(),
-        Some(ChainStep::Resolver(resolver)) => {
-            // With a router, each route sets the timeout. A splitter has none.
-            let request_timeout = Some(Duration::from_nanos(resolver.request_timeout_nanos)).filter(|it| !it.is_zero());
-            catch_all(chain, &chain.start).map(|it| Route { request_timeout, ..it }).into_iter().collect()
+    decode_routes(chain).unwrap_or_default()
+}
+
+fn decode_routes(chain: &CompiledChain) -> Result<Vec<Route>, DecodeError> {
+    let request_timeout = match chain.nodes.get(&chain.start).map(|node| &node.step) {
+        Some(ChainStep::Router(routes)) => {
+            return routes.iter().filter_map(|next| route(chain, next).transpose()).collect();
         }
-        _ => catch_all(chain, &chain.start).into_iter().collect(),
-    }
+        // With a router, each route sets the timeout. A splitter has none.
+        Some(ChainStep::Resolver(resolver)) if resolver.request_timeout_nanos > 0 => {
+            Some(Duration::from_nanos(resolver.request_timeout_nanos))
+        }
+        _ => None,
+    };
+
+    Ok(Vec::from_iter(catch_all(chain, &chain.start)?.map(|route| Route { request_timeout, ..route })))
 }
 
 /// The route of every request to a splitter or resolver node.
-fn catch_all(chain: &CompiledChain, node: &str) -> Option<Route> {
-    let found = chain.nodes.get(node)?;
-    let destination = match &found.step {
-        ChainStep::Splitter(splits) => Destination::Splits(splits.iter().filter_map(|it| split(chain, it)).collect()),
-        _ => Destination::Backend(backend(chain, node)?),
+fn catch_all(chain: &CompiledChain, name: &str) -> Result<Option<Route>, DecodeError> {
+    let Some(node) = chain.nodes.get(name) else { return Ok(None) };
+    let destination = match &node.step {
+        ChainStep::Splitter(splits) => {
+            let splits = splits.iter().filter_map(|next| split(chain, next).transpose());
+            Some(Destination::Splits(splits.collect::<Result<_, _>>()?))
+        }
+        _ => backend(chain, name).map(Destination::Backend),
     };
-    let balancer: Balancer = found.load_balancer.as_ref().and_then(read).unwrap_or_default();
+
+    let balancer = node.load_balancer.as_ref().map(LoadBalancer::from_opaque).transpose()?.unwrap_or_default();
     let hash_policies = balancer.hash_policies.into_iter().filter_map(hash_policy).collect();
-    Some(Route { hash_policies, ..Route::to(destination) })
+
+    Ok(destination.map(|destination| Route { hash_policies, ..Route::to(destination) }))
 }
 
 /// The backend of a resolver node; `None` for other nodes.
@@ -151,70 +167,75 @@ fn backend(chain: &CompiledChain, node: &str) -> Option<String> {
     chain.targets.contains_key(&resolver.target).then(|| resolver.target.clone())
 }
 
-/// Decodes a definition. Stored definitions are always valid.
-fn read<T: DeserializeOwned>(definition: &Opaque) -> Option<T> {
-    serde_json::from_value(definition.to_map().into()).ok()
-}
+fn split(chain: &CompiledChain, split: &ChainSplit) -> Result<Option<Split>, DecodeError> {
+    let definition = ServiceSplit::from_opaque(&split.definition)?;
 
-fn split(chain: &CompiledChain, split: &ChainSplit) -> Option<Split> {
-    let SplitDefinition { request_headers, response_headers } = read(&split.definition)?;
-    Some(Split {
-        backend: backend(chain, &split.next_node)?,
+    Ok(backend(chain, &split.next_node).map(|backend| Split {
+        backend,
         weight: split.hundredths,
-        request_headers,
-        response_headers,
-    })
+        request_headers: HeaderChanges::from_view(definition.request_headers.as_ref()),
+        response_headers: HeaderChanges::from_view(definition.response_headers.as_ref()),
+    }))
 }
 
-fn route(chain: &CompiledChain, route: &ChainRoute) -> Option<Route> {
-    let RouteDefinition { r#match, destination } = read(&route.definition)?;
-    let matches = r#match.http;
+fn route(chain: &CompiledChain, route: &ChainRoute) -> Result<Option<Route>, DecodeError> {
+    let ServiceRoute { r#match, destination, .. } = ServiceRoute::from_opaque(&route.definition)?;
+    let matches = Match::from_view(&r#match.http);
     let rewrite = match destination.prefix_rewrite.as_str() {
         "" => None,
         "/" if !matches.path_prefix.is_empty() => Some(Rewrite::StripPrefix),
         prefix => Some(Rewrite::Prefix(prefix.into())),
     };
-    Some(Route {
+
+    Ok(catch_all(chain, &route.next_node)?.map(|next| Route {
         matches,
         rewrite,
-        request_timeout: definition::timeout(&destination.request_timeout),
-        idle_timeout: definition::timeout(&destination.idle_timeout),
+        request_timeout: timeout(destination.request_timeout),
+        idle_timeout: timeout(destination.idle_timeout),
         retry: retry(&destination),
-        request_headers: destination.request_headers,
-        response_headers: destination.response_headers,
-        ..catch_all(chain, &route.next_node)?
-    })
+        request_headers: HeaderChanges::from_view(destination.request_headers.as_ref()),
+        response_headers: HeaderChanges::from_view(destination.response_headers.as_ref()),
+        ..next
+    }))
 }
 
-fn retry(destination: &definition::Destination) -> Option<Retry> {
+/// `None` uses the proxy's default. Zero disables the timeout, and is written as a negative duration.
+fn timeout(written: SignedDuration) -> Option<Duration> {
+    if written.is_negative() { Some(Duration::ZERO) } else { written.positive() }
+}
+
+fn retry(destination: &RouteDestination) -> Option<Retry> {
     const CONNECT_FAILURE: &str = "connect-failure";
+    let status_codes = Vec::from_iter(destination.retry_on_status_codes.iter().flat_map(|code| u32::try_from(*code)));
+
     let mut conditions = destination.retry_on.clone();
-    if destination.retry_on_connect_failure && !conditions.iter().any(|it| it == CONNECT_FAILURE) {
+    if destination.retry_on_connect_failure && !conditions.iter().any(|condition| condition == CONNECT_FAILURE) {
         conditions.push(CONNECT_FAILURE.into());
     }
-    if !destination.retry_on_status_codes.is_empty() {
+    if !status_codes.is_empty() {
         conditions.push("retriable-status-codes".into());
     }
-    let count = Some(destination.num_retries).filter(|count| *count > 0);
-    (count.is_some() || !conditions.is_empty()).then(|| Retry {
-        conditions,
-        count,
-        status_codes: destination.retry_on_status_codes.clone(),
-    })
+
+    let count = positive(destination.num_retries);
+    if count.is_none() && conditions.is_empty() {
+        return None;
+    }
+    Some(Retry { conditions, count, status_codes })
 }
 
-fn hash_policy(hash: Hash) -> Option<HashPolicy> {
+fn hash_policy(hash: policy::HashPolicy) -> Option<HashPolicy> {
     let name = hash.field_value;
-    let input = match hash.field.as_str() {
+    let input = match hash.field {
         _ if hash.source_ip => HashInput::SourceIp,
-        "header" => HashInput::Header(name),
-        "query_parameter" => HashInput::QueryParameter(name),
-        "cookie" => {
+        HashField::Header => HashInput::Header(name),
+        HashField::QueryParameter => HashInput::QueryParameter(name),
+        HashField::Cookie => {
             let cookie = hash.cookie_config;
-            let ttl = (cookie.session || cookie.ttl != 0).then(|| Duration::from_nanos(cookie.ttl));
-            HashInput::Cookie { name, ttl, path: cookie.path }
+            let of_session = if cookie.session { Some(Duration::ZERO) } else { None };
+            HashInput::Cookie { name, ttl: cookie.ttl.positive().or(of_session), path: cookie.path }
         }
         _ => return None,
     };
+
     Some(HashPolicy { input, is_terminal: hash.terminal })
 }

@@ -24,6 +24,12 @@ impl<'a> Settings<'a> {
         Self::named(config.iter())
     }
 
+    /// The settings in an object. Any other value has none.
+    #[doc(hidden)]
+    pub fn from_json(config: &'a Value) -> Self {
+        Self::named(config.as_object().into_iter().flatten())
+    }
+
     fn named(settings: impl Iterator<Item = (&'a String, &'a Value)>) -> Self {
         Self(settings.map(|(name, value)| (plain(name), value)).collect())
     }

@@ -7,6 +7,7 @@ use lictor_types::config_entry::DEFAULT_PROTOCOL;
 use lictor_types::discovery_chain::CompiledChain;
 use lictor_types::gateway::GatewayService;
 use lictor_types::json::Opaque;
+use lictor_types::policy::proxy_config::PROTOCOL;
 use lictor_types::service::{NodeService, Upstream};
 use lictor_types::{CheckServiceNode, Intention};
 
@@ -51,7 +52,7 @@ pub struct ProxySnapshot {
 impl ProxySnapshot {
     /// The service's protocol; `tcp` by default.
     pub fn protocol(&self) -> String {
-        match Settings::of(&self.proxy.proxy.config).text("protocol") {
+        match Settings::of(&self.proxy.proxy.config).text(PROTOCOL) {
             "" => DEFAULT_PROTOCOL.into(),
             protocol => protocol.to_ascii_lowercase(),
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lictor_types::discovery_chain::{ChainStep, ChainTarget};
+use lictor_types::policy::proxy_config::{CONNECT_TIMEOUT_MS, LIMITS, PASSIVE_HEALTH_CHECK};
 use lictor_types::service::Upstream;
 use lictor_types::{CheckServiceNode, NodeService};
 use serde::{Deserialize, Serialize};
@@ -49,12 +50,12 @@ impl UpstreamSettings {
     /// Reads the settings of `upstream`.
     pub fn of(upstream: &Upstream) -> Self {
         let settings = Settings::of(&upstream.config);
-        let check = settings.within("passive_health_check").unwrap_or_default();
+        let check = settings.within(PASSIVE_HEALTH_CHECK).unwrap_or_default();
         // Envoy rejects percentages above 100.
         let percent = |name| check.number(name).map(|percent| percent.min(100));
         Self {
-            connect_timeout: settings.milliseconds("connect_timeout_ms"),
-            limits: settings.within("limits").map(|limits| Limits {
+            connect_timeout: settings.milliseconds(CONNECT_TIMEOUT_MS),
+            limits: settings.within(LIMITS).map(|limits| Limits {
                 connections: limits.number("max_connections"),
                 pending_requests: limits.number("max_pending_requests"),
                 concurrent_requests: limits.number("max_concurrent_requests"),

@@ -5,10 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use lictor_types::config_entry::{ConfigEntry, ConfigKind, PROXY_DEFAULTS_NAME};
+use lictor_types::config_entry::{ConfigKind, PROXY_DEFAULTS_NAME};
 use lictor_types::gateway::is_gateway;
 use lictor_types::intention::WILDCARD;
 use lictor_types::json::{Opaque, OpaqueList};
+use lictor_types::policy::proxy_config::{MESH_GATEWAY, PROTOCOL};
+use lictor_types::policy::{
+    EnvoyExtension, MeshGateway, MutualTlsMode, ProxyDefaults, ProxyMode, ServiceDefaults, UpstreamDefaults, Verbatim,
+    View,
+};
 use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY, Upstream};
 use lictor_types::{Index, NodeService};
 use serde_json::{Map, Value, json};
@@ -16,27 +21,6 @@ use serde_json::{Map, Value, json};
 use crate::store::Store;
 
 type Config = Map<String, Value>;
-
-/// Maps `service-defaults` fields to proxy config keys.
-const PROXY_KEYS: [(&str, &str); 6] = [
-    ("RateLimits", "rate_limits"),
-    ("MaxRequestHeadersKB", "max_request_headers_kb"),
-    ("BalanceInboundConnections", "balance_inbound_connections"),
-    ("MaxInboundConnections", "max_inbound_connections"),
-    ("LocalConnectTimeoutMs", "local_connect_timeout_ms"),
-    ("LocalRequestTimeoutMs", "local_request_timeout_ms"),
-];
-
-/// Maps upstream fields to upstream config keys.
-const UPSTREAM_KEYS: [(&str, &str); 7] = [
-    ("EnvoyListenerJSON", "envoy_listener_json"),
-    ("EnvoyClusterJSON", "envoy_cluster_json"),
-    ("Protocol", "protocol"),
-    ("ConnectTimeoutMs", "connect_timeout_ms"),
-    ("Limits", "limits"),
-    ("PassiveHealthCheck", "passive_health_check"),
-    ("BalanceOutboundConnections", "balance_outbound_connections"),
-];
 
 fn is_empty(value: &Value) -> bool {
     match value {
@@ -60,8 +44,7 @@ fn fill(into: &mut Config, from: &Config) {
     }
 }
 
-fn fill_opaque(into: &mut Opaque, from: &Value) {
-    let Some(from) = from.as_object() else { return };
+fn fill_opaque(into: &mut Opaque, from: &Config) {
     let mut config = into.to_map();
     fill(&mut config, from);
     *into = config.into();
@@ -79,72 +62,49 @@ fn is_service(upstream: &Upstream) -> bool {
     matches!(upstream.destination_type.as_str(), "" | "service")
 }
 
-fn mode(object: &Value) -> &str {
-    object["Mode"].as_str().unwrap_or_default()
+/// Sets the mode in a registration's `MeshGateway`, unless it has one.
+fn fill_gateway_mode(settings: &mut Opaque, mode: &str) {
+    if MeshGateway::mode_in(settings).is_empty() && !mode.is_empty() {
+        settings.set("Mode", mode.into());
+    }
 }
 
-/// The `service-defaults` and `proxy-defaults` that apply to an instance.
+/// The `service-defaults` and `proxy-defaults` that apply to an instance. A missing one has its defaults.
 struct Defaults<'a> {
-    all: Option<&'a ConfigEntry>,
-    own: Option<&'a ConfigEntry>,
+    all: &'a ProxyDefaults,
+    own: &'a ServiceDefaults,
 }
 
 impl<'a> Defaults<'a> {
-    fn field(&self, name: &str) -> [&'a Value; 2] {
-        [self.own, self.all].map(|entry| entry.map_or(&Value::Null, |entry| entry.field(name)))
-    }
-
-    /// The string value from the most specific entry that sets it.
-    fn text(&self, name: &str) -> &'a str {
-        let values = self.field(name).into_iter().filter_map(Value::as_str);
-        values.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
+    fn mode(&self) -> &'a ProxyMode {
+        if self.own.mode.is_set() { &self.own.mode } else { &self.all.mode }
     }
 
     fn mesh_gateway(&self) -> &'a str {
-        let modes = self.field("MeshGateway").into_iter().map(mode);
-        modes.into_iter().find(|mode| !mode.is_empty()).unwrap_or_default()
+        let modes = [&self.own.mesh_gateway.mode, &self.all.mesh_gateway.mode];
+        modes.into_iter().find(|mode| !mode.is_empty()).map_or("", String::as_str)
     }
 
     fn proxy_config(&self) -> Config {
-        let mut config = self.all.and_then(|entry| entry.field("Config").as_object()).cloned().unwrap_or_default();
-        let Some(own) = self.own else { return config };
-        let keys = PROXY_KEYS.into_iter().chain([("Protocol", "protocol")]);
-        for (name, key) in keys.filter(|(name, _)| !is_empty(own.field(name))) {
-            config.insert(key.into(), own.field(name).clone());
-        }
+        let mut config = self.all.config.as_object().cloned().unwrap_or_default();
+        config.extend(self.own.proxy_config());
         config
     }
 
-    fn expose(&self) -> Value {
-        let [own, all] = self.field("Expose");
-        let mut expose = all.as_object().cloned().unwrap_or_default();
-        for (key, value) in own.as_object().into_iter().flatten().filter(|(_, value)| !is_empty(value)) {
-            expose.insert(key.clone(), value.clone());
-        }
-        Value::Object(expose)
+    fn expose(&self) -> Config {
+        let mut expose = self.all.expose.json().to_map();
+        expose.extend(self.own.expose.json().to_map().into_iter().filter(|(_, value)| !is_empty(value)));
+        expose
     }
 
     fn transparent_proxy(&self) -> Config {
-        let [own, all] = self.field("TransparentProxy");
-        let mut settings = own.as_object().cloned().unwrap_or_default();
-        if let Some(all) = all.as_object() {
-            fill(&mut settings, all);
-        }
+        let mut settings = self.own.transparent_proxy.json().to_map();
+        fill(&mut settings, self.all.transparent_proxy.json().as_map());
         settings
     }
 
     fn extensions(&self) -> Vec<Value> {
-        let [own, all] = self.field("EnvoyExtensions").map(|it| it.as_array().map_or(&[][..], Vec::as_slice));
-        all.iter().chain(own).cloned().collect()
-    }
-}
-
-fn merge_upstream(from: &Value, into: &mut Config) {
-    for (name, key) in UPSTREAM_KEYS.into_iter().filter(|(name, _)| !is_empty(&from[*name])) {
-        into.insert(key.into(), from[name].clone());
-    }
-    if !mode(&from["MeshGateway"]).is_empty() {
-        into.insert("mesh_gateway".into(), from["MeshGateway"].clone());
+        self.all.envoy_extensions.iter().chain(&self.own.envoy_extensions).map(Verbatim::to_value).collect()
     }
 }
 
@@ -165,47 +125,39 @@ impl Store {
     }
 
     /// The upstream overrides in a service's defaults, by name.
-    fn overrides(&self, service: &str) -> BTreeMap<String, &Value> {
-        let entry = self.config_entries.service_defaults(service);
-        let rows = entry.and_then(|entry| entry.field("UpstreamConfig")["Overrides"].as_array());
-        let rows = rows.into_iter().flatten().filter(|row| row["Peer"].as_str().unwrap_or_default().is_empty());
-        rows.filter_map(|row| Some((row["Name"].as_str()?.to_owned(), row))).collect()
+    fn overrides(&self, service: &str) -> BTreeMap<String, &UpstreamDefaults> {
+        let upstreams =
+            self.config_entries.view::<ServiceDefaults>(service).and_then(|own| own.upstream_config.as_ref());
+        let local = upstreams.into_iter().flat_map(|all| &all.overrides).filter(|upstream| upstream.peer.is_empty());
+
+        local.map(|upstream| (upstream.name.clone(), upstream)).collect()
     }
 
     /// Merges the config entries into an instance.
     pub(crate) fn complete(&self, service: &mut NodeService) {
         let Some(subject) = subject(service).map(str::to_owned) else { return };
-        let defaults = Defaults {
-            all: self.config_entries.proxy_defaults().map(|entry| &**entry),
-            own: self.config_entries.service_defaults(&subject).map(|entry| &**entry),
-        };
+        let entries = &self.config_entries;
+        let all = entries.proxy_defaults();
+        let own = entries.view::<ServiceDefaults>(&subject);
+        let no_proxy_defaults = ProxyDefaults::default();
+        let no_service_defaults = ServiceDefaults::default();
+        let defaults = Defaults { all: all.unwrap_or(&no_proxy_defaults), own: own.unwrap_or(&no_service_defaults) };
+
         // Extensions can contain code and require the mesh permission, so registrations cannot set them.
-        service.proxy.envoy_extensions = Some(OpaqueList(defaults.extensions())).filter(|list| !list.0.is_empty());
-        if defaults.all.is_none() && defaults.own.is_none() && service.proxy.upstreams.is_empty() {
-            return;
-        }
-        let upstreams = self.upstream_configs(&defaults, &subject, &service.proxy);
         let proxy = &mut service.proxy;
-        fill_opaque(&mut proxy.config, &Value::Object(defaults.proxy_config()));
-        fill_opaque(&mut proxy.expose, &defaults.expose());
-        let transparent = defaults.transparent_proxy();
-        if !transparent.is_empty() {
-            fill_opaque(proxy.transparent_proxy.get_or_insert_default(), &Value::Object(transparent));
+        proxy.envoy_extensions = Some(OpaqueList(defaults.extensions())).filter(|list| !list.0.is_empty());
+        if all.is_some() || own.is_some() || !proxy.upstreams.is_empty() {
+            let upstreams = self.upstream_configs(&defaults, &subject, proxy);
+            complete_proxy(proxy, &defaults);
+            complete_upstreams(proxy, upstreams);
         }
-        let [_, logs] = defaults.field("AccessLogs");
-        if !is_empty(logs) {
-            fill_opaque(proxy.access_logs.get_or_insert_default(), logs);
+
+        // The field that cannot be decoded may be a guard.
+        let keys = [(ConfigKind::ProxyDefaults, PROXY_DEFAULTS_NAME), (ConfigKind::ServiceDefaults, &subject)];
+        if keys.into_iter().any(|(kind, name)| entries.problem(kind, name).is_some()) {
+            proxy.envoy_extensions.get_or_insert_default().0.push(EnvoyExtension::closed().to_value());
+            proxy.mutual_tls_mode = Some(MutualTlsMode::Strict.as_str().to_owned());
         }
-        if proxy.mesh_gateway.text("Mode").is_empty() && !defaults.mesh_gateway().is_empty() {
-            proxy.mesh_gateway.set("Mode", defaults.mesh_gateway().into());
-        }
-        if proxy.mode.is_empty() {
-            proxy.mode = defaults.text("Mode").to_owned();
-        }
-        if proxy.mutual_tls_mode.is_none() && !defaults.text("MutualTLSMode").is_empty() {
-            proxy.mutual_tls_mode = Some(defaults.text("MutualTLSMode").to_owned());
-        }
-        complete_upstreams(proxy, upstreams);
     }
 
     /// The configuration of each upstream by name, with the default for all others under the wildcard.
@@ -215,7 +167,8 @@ impl Store {
         subject: &str,
         proxy: &ConnectProxy,
     ) -> BTreeMap<String, Config> {
-        let is_transparent = [proxy.mode.as_str(), defaults.text("Mode")].contains(&"transparent");
+        let is_transparent =
+            proxy.mode == ProxyMode::Transparent.as_str() || *defaults.mode() == ProxyMode::Transparent;
         let local = proxy.upstreams.iter().filter(|it| is_service(it)).map(|it| it.destination_name.clone());
         let mut names: Vec<String> = local.collect();
         if names.is_empty() && !is_transparent {
@@ -223,39 +176,38 @@ impl Store {
         }
         let overrides = self.overrides(subject);
         names.extend(overrides.keys().cloned());
-        let own_mode = proxy.mesh_gateway.text("Mode");
-        let mut general = Config::new();
-        if !defaults.mesh_gateway().is_empty() {
-            general.insert("mesh_gateway".into(), json!({"Mode": defaults.mesh_gateway()}));
-        }
-        let protocol = defaults.all.and_then(|entry| entry.field("Config").get("protocol"));
-        if let Some(protocol) = protocol.filter(|protocol| !is_empty(protocol)) {
-            general.insert("protocol".into(), protocol.clone());
-        }
-        let upstream_defaults = defaults.own.map_or(&Value::Null, |entry| &entry.field("UpstreamConfig")["Defaults"]);
-        let put_own_mode = |config: &mut Config| {
-            if !own_mode.is_empty() {
-                config.insert("mesh_gateway".into(), json!({"Mode": own_mode}));
+
+        let set_gateway_mode = |config: &mut Config, mode: &str| {
+            if !mode.is_empty() {
+                config.insert(MESH_GATEWAY.into(), json!({"Mode": mode}));
             }
         };
+        let mut general = Config::new();
+        set_gateway_mode(&mut general, defaults.mesh_gateway());
+        if let Some(protocol) = defaults.all.config.get(PROTOCOL).filter(|protocol| !is_empty(protocol)) {
+            general.insert(PROTOCOL.into(), protocol.clone());
+        }
+
+        // The caller's own settings for all of its upstreams override those of each upstream's service.
+        let upstream_defaults = defaults.own.upstream_config.as_ref().and_then(|all| all.defaults.as_ref());
+        let mut of_caller = upstream_defaults.map(UpstreamDefaults::upstream_config).unwrap_or_default();
+        set_gateway_mode(&mut of_caller, &MeshGateway::mode_in(&proxy.mesh_gateway));
+
         let mut configs = BTreeMap::new();
         for name in names {
             let mut config = general.clone();
-            let protocol_field = self.config_entries.service_defaults(&name).map(|entry| entry.field("Protocol"));
-            if let Some(protocol) = protocol_field.filter(|protocol| !is_empty(protocol)) {
-                config.insert("protocol".into(), protocol.clone());
+            let of_service = self.config_entries.view::<ServiceDefaults>(&name);
+            if let Some(of_service) = of_service.filter(|of_service| !of_service.protocol.is_empty()) {
+                config.insert(PROTOCOL.into(), json!(of_service.protocol));
             }
-            merge_upstream(upstream_defaults, &mut config);
-            put_own_mode(&mut config);
-            if let Some(own) = overrides.get(&name) {
-                merge_upstream(own, &mut config);
-            }
+            config.extend(of_caller.clone());
+            config.extend(overrides.get(&name).into_iter().flat_map(|own| own.upstream_config()));
             if !config.is_empty() {
                 configs.insert(name, config);
             }
         }
-        merge_upstream(upstream_defaults, &mut general);
-        put_own_mode(&mut general);
+
+        general.extend(of_caller);
         if !general.is_empty() {
             configs.insert(WILDCARD.into(), general);
         }
@@ -263,15 +215,36 @@ impl Store {
     }
 }
 
+fn complete_proxy(proxy: &mut ConnectProxy, defaults: &Defaults<'_>) {
+    fill_opaque(&mut proxy.config, &defaults.proxy_config());
+    fill_opaque(&mut proxy.expose, &defaults.expose());
+    fill_gateway_mode(&mut proxy.mesh_gateway, defaults.mesh_gateway());
+
+    let transparent = defaults.transparent_proxy();
+    if !transparent.is_empty() {
+        fill_opaque(proxy.transparent_proxy.get_or_insert_default(), &transparent);
+    }
+    let logs = defaults.all.access_logs.json();
+    if !logs.is_empty() {
+        fill_opaque(proxy.access_logs.get_or_insert_default(), logs.as_map());
+    }
+
+    if proxy.mode.is_empty() {
+        proxy.mode = defaults.mode().as_str().to_owned();
+    }
+    let mutual_tls = defaults.own.mutual_tls_mode.or(&defaults.all.mutual_tls_mode);
+    if proxy.mutual_tls_mode.is_none() && mutual_tls.is_set() {
+        proxy.mutual_tls_mode = Some(mutual_tls.as_str().to_owned());
+    }
+}
+
 fn complete_upstreams(proxy: &mut ConnectProxy, mut configs: BTreeMap<String, Config>) {
     for upstream in proxy.upstreams.iter_mut().filter(|it| is_service(it)) {
         let Some(mut config) = configs.remove(&upstream.destination_name) else { continue };
-        let gateway = config.remove("mesh_gateway").unwrap_or_default();
-        if upstream.mesh_gateway.text("Mode").is_empty() && !mode(&gateway).is_empty() {
-            upstream.mesh_gateway.set("Mode", gateway["Mode"].clone());
-        }
-        fill_opaque(&mut upstream.config, &Value::Object(config));
-        upstream.config.remove("mesh_gateway");
+        let gateway = MeshGateway::from_json(&config.remove(MESH_GATEWAY).unwrap_or_default()).unwrap_or_default();
+        fill_gateway_mode(&mut upstream.mesh_gateway, &gateway.mode);
+        fill_opaque(&mut upstream.config, &config);
+        upstream.config.remove(MESH_GATEWAY);
     }
     if proxy.mode != "transparent" {
         return;
@@ -280,7 +253,7 @@ fn complete_upstreams(proxy: &mut ConnectProxy, mut configs: BTreeMap<String, Co
     let others: Vec<(String, Config)> =
         configs.into_iter().filter(|(name, _)| !named.contains(&name.as_str())).collect();
     for (name, config) in others {
-        let gateway = config.get("mesh_gateway").and_then(Value::as_object).cloned().unwrap_or_default();
+        let gateway = config.get(MESH_GATEWAY).and_then(Value::as_object).cloned().unwrap_or_default();
         proxy.upstreams.push(Upstream {
             config: config.into(),
             mesh_gateway: gateway.into(),

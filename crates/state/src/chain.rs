@@ -7,20 +7,16 @@
 
 use std::collections::BTreeSet;
 
-use lictor_types::config_entry::{ConfigEntry, ConfigKind, DEFAULT_PROTOCOL};
+use lictor_types::config_entry::{ConfigKind, DEFAULT_PROTOCOL};
 use lictor_types::intention::WILDCARD;
-use serde_json::Value;
+use lictor_types::policy::{Body, IngressGateway, ServiceDefaults};
 
-use crate::tables::config_entries::ConfigEntries;
+use crate::tables::config_entries::{ConfigEntries, Row};
 use crate::tables::intentions::Intentions;
 
 mod compile;
 
 pub(crate) use compile::compile;
-
-pub(crate) fn text<'a>(object: &'a Value, name: &str) -> &'a str {
-    object[name].as_str().unwrap_or_default()
-}
 
 fn or<'a>(name: &'a str, otherwise: &'a str) -> &'a str {
     if name.is_empty() { otherwise } else { name }
@@ -31,40 +27,33 @@ pub(crate) fn is_http(protocol: &str) -> bool {
 }
 
 /// The services that an entry of a chain sends requests to, and those that an ingress gateway names.
-pub(crate) fn referenced(entry: &ConfigEntry) -> BTreeSet<String> {
+pub(crate) fn referenced(body: &Body) -> BTreeSet<String> {
     let mut names: Vec<&str> = Vec::new();
-    match entry.kind {
-        ConfigKind::ServiceRouter => {
-            names.extend(entry.rows("Routes").iter().map(|route| text(&route["Destination"], "Service")));
-        }
-        ConfigKind::ServiceSplitter => names.extend(entry.rows("Splits").iter().map(|it| text(it, "Service"))),
-        ConfigKind::ServiceResolver => {
-            names.push(text(entry.field("Redirect"), "Service"));
-            for failover in entry.field("Failover").as_object().into_iter().flat_map(|it| it.values()) {
-                names.push(text(failover, "Service"));
+    match body {
+        Body::ServiceRouter(router) => names.extend(router.routes.iter().map(|route| &*route.destination.service)),
+        Body::ServiceSplitter(splitter) => names.extend(splitter.splits.iter().map(|split| &*split.service)),
+        Body::ServiceResolver(resolver) => {
+            names.extend(resolver.redirect.iter().map(|redirect| &*redirect.service));
+            for failover in resolver.each_failover() {
+                names.push(&failover.service);
                 // A peer's services cannot be validated locally.
-                let targets = failover["Targets"].as_array().into_iter().flatten();
-                names.extend(targets.filter(|it| text(it, "Peer").is_empty()).map(|it| text(it, "Service")));
+                let local = failover.targets.iter().filter(|target| target.peer.is_empty());
+                names.extend(local.map(|target| &*target.service));
             }
         }
-        ConfigKind::IngressGateway => {
-            for listener in entry.rows("Listeners") {
-                names.extend(listener["Services"].as_array().into_iter().flatten().map(|it| text(it, "Name")));
-            }
-        }
+        Body::IngressGateway(gateway) => names.extend(gateway.names()),
         _ => {}
     }
+
     names.into_iter().filter(|name| !name.is_empty() && *name != WILDCARD).map(str::to_owned).collect()
 }
 
 /// A service's configured protocol.
 pub(crate) fn protocol_of(entries: &ConfigEntries, service: &str) -> String {
-    let own = entries.service_defaults(service).map(|it| it.field("Protocol").as_str().unwrap_or_default());
-    let general = || {
-        let defaults = entries.proxy_defaults()?;
-        defaults.field("Config").get("protocol").and_then(Value::as_str).map(str::to_lowercase)
-    };
-    own.filter(|it| !it.is_empty()).map(str::to_owned).or_else(general).unwrap_or_else(|| DEFAULT_PROTOCOL.into())
+    let own = entries.view::<ServiceDefaults>(service).map(|defaults| defaults.protocol.clone());
+    let general = || entries.proxy_defaults()?.protocol();
+
+    own.filter(|protocol| !protocol.is_empty()).or_else(general).unwrap_or_else(|| DEFAULT_PROTOCOL.into())
 }
 
 /// Validates every chain affected by a change to the entry `kind`/`name`.
@@ -81,7 +70,7 @@ pub(crate) fn check(
         | ConfigKind::ServiceRouter => reaching(entries, name),
         ConfigKind::ProxyDefaults => all(entries),
         ConfigKind::IngressGateway => {
-            let Some(gateway) = entries.get(kind, name) else { return Ok(()) };
+            let Some(gateway) = entries.view(name) else { return Ok(()) };
             return check_ingress(entries, gateway, None);
         }
         _ => return Ok(()),
@@ -89,7 +78,7 @@ pub(crate) fn check(
     for service in &services {
         compile::plain(entries, service)?;
     }
-    for gateway in entries.of_kind(ConfigKind::IngressGateway) {
+    for gateway in entries.of_kind(ConfigKind::IngressGateway).filter_map(Row::view) {
         check_ingress(entries, gateway, Some(&services))?;
     }
     // `proxy-defaults` also applies to services that no entry names.
@@ -114,8 +103,9 @@ const CHAIN: [ConfigKind; 3] = [ConfigKind::ServiceRouter, ConfigKind::ServiceSp
 
 /// Every service that has a chain entry or is named by an ingress gateway.
 fn all(entries: &ConfigEntries) -> BTreeSet<String> {
-    let chains = CHAIN.into_iter().flat_map(|kind| entries.of_kind(kind)).map(|entry| entry.name.to_ascii_lowercase());
-    let gateways = entries.of_kind(ConfigKind::IngressGateway).flat_map(|entry| referenced(entry));
+    let chains =
+        CHAIN.into_iter().flat_map(|kind| entries.of_kind(kind)).map(|row| row.entry.name.to_ascii_lowercase());
+    let gateways = entries.of_kind(ConfigKind::IngressGateway).flat_map(|row| referenced(&row.body));
     chains.chain(gateways.map(|name| name.to_ascii_lowercase())).collect()
 }
 
@@ -137,12 +127,12 @@ pub(crate) fn reaching(entries: &ConfigEntries, service: &str) -> BTreeSet<Strin
 /// front of it if it is neither routed nor split.
 fn check_ingress(
     entries: &ConfigEntries,
-    gateway: &ConfigEntry,
+    gateway: &IngressGateway,
     only: Option<&BTreeSet<String>>,
 ) -> Result<(), String> {
-    for listener in gateway.rows("Listeners") {
-        let expected = text(listener, "Protocol");
-        for service in listener["Services"].as_array().into_iter().flatten().map(|it| text(it, "Name")) {
+    for listener in &gateway.listeners {
+        let expected = listener.protocol.as_str();
+        for service in listener.names() {
             if service == WILDCARD || only.is_some_and(|only| !only.contains(&service.to_ascii_lowercase())) {
                 continue;
             }

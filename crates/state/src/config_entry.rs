@@ -5,22 +5,21 @@
 //! - Writing an identical entry is a no-op and wakes no watches.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use lictor_types::command::Effect;
-use lictor_types::config_entry::{
-    ConfigEntry, ConfigEntryDelete, ConfigEntryKey, ConfigEntrySet, ConfigKind, MESH_NAME,
-};
+use lictor_types::config_entry::{ConfigEntryDelete, ConfigEntryKey, ConfigEntrySet, ConfigKind};
 use lictor_types::gateway::{KIND_INGRESS_GATEWAY, KIND_TERMINATING_GATEWAY};
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::{Body, MutualTlsMode, ServiceDefaults, ServiceResolver};
 use lictor_types::{Access, Answer, ApiError, Command, Index, Requirement, Resource, permissive};
-use serde_json::Value;
 
 use crate::access::Rules;
 use crate::changes::{Commit, Table};
 use crate::query::Filter;
 use crate::store::Store;
 use crate::tables::Key;
-use crate::tables::config_entries::{ConfigEntries, config_key};
+use crate::tables::config_entries::{ConfigEntries, Row, config_key};
 use crate::virtual_addresses::addressed_by;
 
 /// The watch key, beside those of the kinds, of the `service-defaults` that have a destination.
@@ -72,13 +71,12 @@ fn needs_of_change(kind: ConfigKind, name: &str) -> Result<Requirement, ApiError
 }
 
 /// Whether a `service-defaults` entry can embed code for Envoy. As in Consul, that requires the mesh permission too.
-fn uses_escape_hatch(entry: &ConfigEntry) -> bool {
-    let upstreams = entry.field("UpstreamConfig");
-    let mut upstreams = upstreams["Overrides"].as_array().into_iter().flatten().chain([&upstreams["Defaults"]]);
-    let is_written = |value: &Value| value.as_str().is_some_and(|text| !text.is_empty());
-    let is_script = |extension: &Value| ["builtin/lua", "builtin/wasm"].iter().any(|name| extension["Name"] == *name);
-    upstreams.any(|it| is_written(&it["EnvoyListenerJSON"]) || is_written(&it["EnvoyClusterJSON"]))
-        || entry.rows("EnvoyExtensions").iter().any(is_script)
+fn uses_escape_hatch(defaults: &ServiceDefaults) -> bool {
+    let mut upstreams = defaults.upstream_config.iter().flat_map(|all| all.overrides.iter().chain(&all.defaults));
+    let mut extensions = defaults.envoy_extensions.iter();
+
+    upstreams.any(|upstream| !upstream.envoy_listener_json.is_empty() || !upstream.envoy_cluster_json.is_empty())
+        || extensions.any(|extension| matches!(extension.name.as_str(), "builtin/lua" | "builtin/wasm"))
 }
 
 /// Validates an entry and returns the permissions needed to write it. Routing to other services requires read on them.
@@ -86,15 +84,19 @@ pub(crate) fn needs_of_set(what: &ConfigEntrySet) -> Result<Vec<Requirement>, Ap
     let entry = &what.entry;
     let mut needs = vec![needs_of_change(entry.kind, &entry.name)?];
     entry.admit().map_err(ApiError::failed)?;
-    if entry.kind == ConfigKind::ServiceRouter {
-        re2::check_routes(entry)?;
+
+    let body = entry.decode_body().map_err(|error| ApiError::failed(error.to_string()))?;
+    match &body {
+        Body::ServiceRouter(router) => re2::check_routes(router)?,
+        Body::ServiceResolver(resolver) => check_subset_cost(resolver)?,
+        _ => {}
     }
-    check_subset_cost(entry)?;
-    if entry.kind == ConfigKind::ServiceDefaults && uses_escape_hatch(entry) || permissive::is_exempt(entry) {
+
+    if matches!(&body, Body::ServiceDefaults(defaults) if uses_escape_hatch(defaults)) || permissive::is_exempt(entry) {
         needs.push(Requirement::write(Resource::Mesh, ""));
     }
     if entry.kind.is_of_chain() {
-        let others = chain::referenced(entry).into_iter().filter(|other| !other.eq_ignore_ascii_case(&entry.name));
+        let others = chain::referenced(&body).into_iter().filter(|other| !other.eq_ignore_ascii_case(&entry.name));
         needs.extend(others.map(|other| Requirement::read(Resource::Service, other)));
     }
     Ok(needs)
@@ -105,12 +107,15 @@ pub(crate) fn needs_of_delete(what: &ConfigEntryDelete) -> Result<Vec<Requiremen
 }
 
 /// Permissive mTLS must first be allowed mesh-wide.
-fn check_permissive(entries: &ConfigEntries, entry: &ConfigEntry) -> Result<(), ApiError> {
-    if entry.field("MutualTLSMode") != "permissive" || permissive::is_exempt(entry) {
-        return Ok(());
-    }
-    let mesh = entries.get(ConfigKind::Mesh, MESH_NAME);
-    if mesh.is_some_and(|mesh| mesh.field("AllowEnablingPermissiveMutualTLS") == true) {
+fn check_permissive(entries: &ConfigEntries, row: &Row) -> Result<(), ApiError> {
+    let mode = match &row.body {
+        Body::ServiceDefaults(defaults) => &defaults.mutual_tls_mode,
+        Body::ProxyDefaults(defaults) => &defaults.mutual_tls_mode,
+        _ => return Ok(()),
+    };
+
+    let is_allowed = entries.mesh().is_some_and(|mesh| mesh.allow_enabling_permissive_mutual_tls);
+    if *mode != MutualTlsMode::Permissive || is_allowed || permissive::is_exempt(&row.entry) {
         return Ok(());
     }
     Err(ApiError::failed(
@@ -119,19 +124,19 @@ fn check_permissive(entries: &ConfigEntries, entry: &ConfigEntry) -> Result<(), 
 }
 
 /// Every server compiles the subsets' filters when it applies the entry, so they share one budget.
-fn check_subset_cost(entry: &ConfigEntry) -> Result<(), ApiError> {
+fn check_subset_cost(resolver: &ServiceResolver) -> Result<(), ApiError> {
     let mut budget = lictor_regex::Budget::default();
-    entry.field("Subsets").as_object().into_iter().flatten().try_for_each(|(name, subset)| {
-        lictor_filter::charge(subset["Filter"].as_str().unwrap_or_default(), &mut budget).map_err(|error| {
+    resolver.each_subset().try_for_each(|(name, subset)| {
+        lictor_filter::charge(&subset.filter, &mut budget).map_err(|error| {
             ApiError::failed(format!("Filter for subset {name:?} is not a valid expression: {}", error.problem()))
         })
     })
 }
 
 /// Checks that each subset's filter is a valid expression over service instances.
-fn check_subsets(entry: &ConfigEntry) -> Result<(), ApiError> {
-    for (name, subset) in entry.field("Subsets").as_object().into_iter().flatten() {
-        let text = subset["Filter"].as_str().unwrap_or_default();
+fn check_subsets(resolver: &ServiceResolver) -> Result<(), ApiError> {
+    for (name, subset) in resolver.each_subset() {
+        let text = subset.filter.as_str();
         if text.is_empty() {
             continue;
         }
@@ -155,32 +160,39 @@ impl Store {
     /// Whether an entry is stored that only servers with [`permissive::FEATURE`] are sure to accept.
     #[doc(hidden)]
     pub fn has_exempt_permissive_entry(&self) -> bool {
-        self.config_entries.of_kind(ConfigKind::ServiceDefaults).any(|entry| permissive::is_exempt(entry))
+        self.config_entries.of_kind(ConfigKind::ServiceDefaults).any(|row| permissive::is_exempt(&row.entry))
     }
 
     pub(crate) fn set_config_entry(&mut self, commit: &mut Commit, what: &ConfigEntrySet) -> Result<Effect, ApiError> {
-        let mut entry = what.entry.clone();
-        entry.validate().map_err(ApiError::failed)?;
-        check_subsets(&entry)?;
-        let old = self.config_entries.get(entry.kind, &entry.name).cloned();
-        let stored = old.as_ref().map(|old| old.modify_index).unwrap_or_default();
+        let kind = what.entry.kind;
+        let name = what.entry.name.as_str();
+        what.entry.validate().map_err(ApiError::failed)?;
+        let mut row = Row::new(what.entry.clone());
+        row.view().map_or(Ok(()), check_subsets)?;
+
+        let old = self.config_entries.row(kind, name).cloned();
+        let stored = old.as_ref().map(|old| old.entry.modify_index).unwrap_or_default();
         if what.cas.is_some_and(|expected| expected != stored) {
             return Ok(Effect::NotApplied);
         }
-        entry.create_index = old.as_ref().map_or(commit.made, |old| old.create_index);
-        entry.modify_index = stored;
-        if old.as_deref() == Some(&entry) {
+
+        row.entry.create_index = old.as_ref().map_or(commit.made, |old| old.entry.create_index);
+        row.entry.modify_index = stored;
+        if old.as_ref().is_some_and(|old| old.entry == row.entry) {
             return Ok(Effect::Applied);
         }
-        entry.modify_index = commit.at;
-        check_permissive(&self.config_entries, &entry)?;
-        self.check_virtual_room_for(&entry)?;
+
+        row.entry.modify_index = commit.at;
+        check_permissive(&self.config_entries, &row)?;
+        self.check_virtual_room_for(&row)?;
+        let has = addressed_by(&row);
         let mut after = self.config_entries.clone();
-        after.insert(entry.clone());
-        chain::check(&after, &self.intentions, entry.kind, &entry.name).map_err(ApiError::failed)?;
+        after.insert(Arc::new(row));
+        chain::check(&after, &self.intentions, kind, name).map_err(ApiError::failed)?;
+
         self.config_entries = after;
         let had = old.map(|old| addressed_by(&old)).unwrap_or_default();
-        self.config_entry_changed(commit, entry.kind, &entry.name, &had, &addressed_by(&entry), true);
+        self.config_entry_changed(commit, kind, name, &had, &has, true);
         Ok(Effect::Applied)
     }
 
@@ -190,11 +202,11 @@ impl Store {
         what: &ConfigEntryDelete,
     ) -> Result<Effect, ApiError> {
         let ConfigEntryKey { kind, name } = &what.key;
-        let Some(old) = self.config_entries.get(*kind, name).cloned() else {
+        let Some(old) = self.config_entries.row(*kind, name).cloned() else {
             let is_as_expected = what.cas.is_none_or(|expected| expected == Index(0));
             return Ok(if is_as_expected { Effect::Applied } else { Effect::NotApplied });
         };
-        if what.cas.is_some_and(|expected| expected != old.modify_index) {
+        if what.cas.is_some_and(|expected| expected != old.entry.modify_index) {
             return Ok(Effect::NotApplied);
         }
         let mut after = self.config_entries.clone();
@@ -247,17 +259,17 @@ impl Store {
     pub(crate) fn config_entry(&self, key: &ConfigEntryKey) -> (Index, Answer) {
         let entry = self.config_entries.get(key.kind, &key.name);
         let index = self.config_entries.index_of(key.kind, &key.name, &self.indexes);
-        (index, Answer::ConfigEntry(entry.map(|entry| Box::new((**entry).clone()))))
+        (index, Answer::ConfigEntry(entry.map(|entry| Box::new(entry.clone()))))
     }
 
     pub(crate) fn all_config_entries(&self, filter: &mut Filter<'_>, kind: ConfigKind) -> (Index, Answer) {
         let mut left_out = false;
-        let entries = self.config_entries.of_kind(kind).filter(|entry| {
+        let entries = self.config_entries.of_kind(kind).map(|row| &row.entry).filter(|entry| {
             let may = may_read(filter.rules, kind, &entry.name);
             left_out |= !may;
             may
         });
-        let entries = entries.map(|entry| (**entry).clone()).collect();
+        let entries = entries.cloned().collect();
         filter.filtered |= left_out;
         (self.config_kind_index(kind), Answer::ConfigEntries(entries))
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lictor_types::config_entry::ConfigKind;
 use lictor_types::discovery_chain::{ChainAnswer, ChainQuery};
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::{Export, ExportedServices, Verbatim};
 use lictor_types::query::ExportedService;
 use lictor_types::{Answer, Index};
 
@@ -43,30 +44,41 @@ impl Store {
             .map(|(kind, name)| self.config_entries.index_of(*kind, name, &self.indexes))
             .max()
             .unwrap_or_default();
-        let answer = ChainAnswer::Compiled(Box::new(compiled.chain));
+        let answer = match self.first_undecodable(&compiled.consulted) {
+            // The chain could lack a route or an extension that restricts calls.
+            Some(problem) => ChainAnswer::Broken(problem),
+            None => ChainAnswer::Compiled(Box::new(compiled.chain)),
+        };
         (of_entries.max(of_address).max(of_ca), Answer::DiscoveryChain(Some(answer)))
+    }
+
+    fn first_undecodable(&self, entries: &BTreeSet<(ConfigKind, String)>) -> Option<String> {
+        entries.iter().find_map(|(kind, name)| {
+            let problem = self.config_entries.problem(*kind, name)?;
+            Some(format!("the {kind} entry {name:?} cannot be decoded ({problem}): write it again"))
+        })
+    }
+
+    /// The elements of the `exported-services` entry.
+    pub(crate) fn export_list(&self) -> &[Verbatim<Export>] {
+        let row = self.config_entries.row(ConfigKind::ExportedServices, EXPORTS);
+
+        row.and_then(|row| row.grants::<ExportedServices>()).map_or(&[], |exports| &exports.services)
     }
 
     /// Whether the `exported-services` entry has a wildcard service.
     pub(crate) fn exports_all_services(&self) -> bool {
-        let entry = self.config_entries.get(ConfigKind::ExportedServices, EXPORTS);
-        entry.is_some_and(|entry| entry.rows("Services").iter().any(|row| row["Name"] == WILDCARD))
+        self.export_list().iter().any(|export| export.name == WILDCARD)
     }
 
     /// The exported services with their peers. A wildcard exports only services that currently exist.
     pub(crate) fn exported_services(&self) -> (Index, Answer) {
         let index = self.config_entries.index_of(ConfigKind::ExportedServices, EXPORTS, &self.indexes);
-        let Some(entry) = self.config_entries.get(ConfigKind::ExportedServices, EXPORTS) else {
-            return (index, Answer::ExportedServices(Vec::new()));
-        };
         let mut exported: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         let mut has_all = false;
-        for row in entry.rows("Services") {
-            let name = row["Name"].as_str().unwrap_or_default();
-            let consumers = row["Consumers"].as_array().into_iter().flatten();
-            let peers: BTreeSet<String> = consumers
-                .filter_map(|it| it["Peer"].as_str().filter(|peer| !peer.is_empty()).map(str::to_owned))
-                .collect();
+        for export in self.export_list() {
+            let name = export.name.as_str();
+            let peers: BTreeSet<String> = export.peers().map(str::to_owned).collect();
             let names = if name == WILDCARD {
                 has_all = true;
                 self.services

@@ -5,46 +5,44 @@ use std::collections::{BTreeMap, BTreeSet};
 use lictor_types::config_entry::{ConfigEntry, ConfigKind};
 use lictor_types::gateway::{GatewayService, KIND_INGRESS_GATEWAY, KIND_TERMINATING_GATEWAY};
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::{IngressGateway, TerminatingGateway};
 use lictor_types::query::ServiceQuery;
 use lictor_types::{Answer, Index, NodeService, Resource, ServiceName};
-use serde_json::Value;
 
-use crate::chain::{protocol_of, text};
+use crate::chain::protocol_of;
 use crate::changes::Table;
 use crate::query::Filter;
 use crate::store::Store;
 use crate::tables::Key;
+use crate::tables::config_entries::Row;
 use crate::tables::services::SERVERS;
 
 /// The entry kinds that link services to a gateway.
 const LINKING: [ConfigKind; 2] = [ConfigKind::TerminatingGateway, ConfigKind::IngressGateway];
 
-fn texts(object: &Value, name: &str) -> Vec<String> {
-    let rows = object[name].as_array().into_iter().flatten();
-    rows.filter_map(|text| text.as_str().map(str::to_owned)).collect()
-}
+/// The services of one listener as its entry writes them, wildcards included. A terminating gateway has one listener.
+type Listener = Vec<GatewayService>;
 
-/// Whether `services` includes `service`, by name or wildcard.
-fn names(services: &[Value], service: &str) -> bool {
-    services.iter().any(|it| text(it, "Name").eq_ignore_ascii_case(service) || text(it, "Name") == WILDCARD)
+fn has_wildcard(listener: &Listener) -> bool {
+    listener.iter().any(|written| written.from_wildcard)
 }
 
 impl Store {
     /// The config entry of the ingress gateway `name`.
     pub fn ingress_gateway(&self, name: &str) -> Option<&ConfigEntry> {
-        self.config_entries.get(ConfigKind::IngressGateway, name).map(|entry| &**entry)
+        self.config_entries.get(ConfigKind::IngressGateway, name)
     }
 
     /// Whether any terminating gateway has a wildcard service.
     pub(crate) fn has_gateway_for_all(&self) -> bool {
-        let mut gateways = self.config_entries.of_kind(ConfigKind::TerminatingGateway);
-        gateways.any(|gateway| gateway.rows("Services").iter().any(|it| text(it, "Name") == WILDCARD))
+        let gateways = self.config_entries.of_kind(ConfigKind::TerminatingGateway).filter_map(Row::grants);
+        gateways.flat_map(TerminatingGateway::names).any(|name| name == WILDCARD)
     }
 
     /// Whether a gateway's entry has a wildcard service.
     pub(crate) fn links_all_services(&self, gateway: &str) -> bool {
-        let entries = LINKING.into_iter().filter_map(|kind| self.config_entries.get(kind, gateway));
-        entries.flat_map(|entry| listeners(entry)).any(|(services, ..)| names(services, WILDCARD))
+        let rows = LINKING.into_iter().filter_map(|kind| self.config_entries.row(kind, gateway));
+        rows.flat_map(|row| listeners(row)).any(|listener| has_wildcard(&listener))
     }
 
     /// The terminating gateways that a service is behind, by their keys.
@@ -53,10 +51,10 @@ impl Store {
         self.config_entries
             .of_kind(ConfigKind::TerminatingGateway)
             .filter(move |gateway| {
-                let mut services = gateway.rows("Services").iter().map(|it| text(it, "Name"));
+                let mut services = gateway.grants().into_iter().flat_map(TerminatingGateway::names);
                 services.any(|name| name.eq_ignore_ascii_case(service) || (name == WILDCARD && is_typical))
             })
-            .map(|gateway| Key::from(gateway.name.to_ascii_lowercase()))
+            .map(|gateway| Key::from(gateway.entry.name.to_ascii_lowercase()))
     }
 
     /// The instances of the terminating gateways that a service is behind, with their node keys.
@@ -79,13 +77,12 @@ impl Store {
         self.config_entries
             .of_kind(ConfigKind::IngressGateway)
             .filter(move |gateway| {
-                gateway.rows("Listeners").iter().any(|listener| {
-                    let services = listener["Services"].as_array().map_or(&[][..], Vec::as_slice);
-                    let named = services.iter().any(|it| text(it, "Name").eq_ignore_ascii_case(service));
-                    named || (text(listener, "Protocol") == protocol && names(services, service))
+                gateway.grants::<IngressGateway>().into_iter().flat_map(|view| &view.listeners).any(|listener| {
+                    let takes_all = |name: &str| name == WILDCARD && listener.protocol == protocol;
+                    listener.names().any(|name| name.eq_ignore_ascii_case(service) || takes_all(name))
                 })
             })
-            .map(|gateway| Key::from(gateway.name.to_ascii_lowercase()))
+            .map(|gateway| Key::from(gateway.entry.name.to_ascii_lowercase()))
     }
 
     pub(crate) fn health_ingress(&self, filter: &mut Filter<'_>, query: &ServiceQuery) -> (Index, Answer) {
@@ -116,7 +113,7 @@ impl Store {
     /// The services behind all gateways.
     pub(crate) fn all_links(&self, filter: &mut Filter<'_>) -> Vec<GatewayService> {
         let entries = LINKING.into_iter().flat_map(|kind| self.config_entries.of_kind(kind));
-        let gateways: BTreeSet<&str> = entries.map(|entry| entry.name.as_str()).collect();
+        let gateways: BTreeSet<&str> = entries.map(|row| row.entry.name.as_str()).collect();
         gateways.into_iter().flat_map(|gateway| self.links_of(filter, gateway).1).collect()
     }
 
@@ -124,12 +121,12 @@ impl Store {
         let of = |kind| self.config_entries.index_of(kind, gateway, &self.indexes);
         let mut index = LINKING.into_iter().map(of).max().unwrap_or_default();
         let mut found = BTreeMap::new();
-        let entries = LINKING.into_iter().filter_map(|kind| self.config_entries.get(kind, gateway));
+        let entries = LINKING.into_iter().filter_map(|kind| self.config_entries.row(kind, gateway));
         for entry in entries.filter(|_| filter.may_read(Resource::Service, gateway)) {
             let mut is_for_all = false;
-            for (services, port, protocol) in listeners(entry) {
-                is_for_all |= services.iter().any(|it| text(it, "Name") == WILDCARD);
-                for row in self.linked(entry, services, port, protocol) {
+            for listener in listeners(entry) {
+                is_for_all |= has_wildcard(&listener);
+                for row in self.linked(&listener) {
                     // An explicit link takes precedence over a wildcard.
                     let key = (row.service.to_ascii_lowercase(), row.port);
                     if !row.from_wildcard || !found.contains_key(&key) {
@@ -146,33 +143,21 @@ impl Store {
         (index, found.into_values().filter(|row| filter.may_read(Resource::Service, &row.service)).collect())
     }
 
-    fn linked(&self, entry: &ConfigEntry, services: &[Value], port: u16, protocol: &str) -> Vec<GatewayService> {
-        let row = |service: &Value, name: &str, from_wildcard| GatewayService {
-            gateway: entry.name.clone(),
-            service: name.to_owned(),
-            gateway_kind: entry.kind.as_str().to_owned(),
-            port,
-            protocol: protocol.to_owned(),
-            hosts: texts(service, "Hosts"),
-            ca_file: text(service, "CAFile").to_owned(),
-            cert_file: text(service, "CertFile").to_owned(),
-            key_file: text(service, "KeyFile").to_owned(),
-            sni: text(service, "SNI").to_owned(),
-            from_wildcard,
-            create_index: entry.create_index,
-            modify_index: entry.modify_index,
-        };
-        let named = |name: &str| services.iter().any(|it| text(it, "Name").eq_ignore_ascii_case(name));
+    /// The services of `listener`, with its wildcard expanded.
+    fn linked(&self, listener: &Listener) -> Vec<GatewayService> {
+        let is_named = |name: &str| listener.iter().any(|written| written.service.eq_ignore_ascii_case(name));
+
         let mut rows = Vec::new();
-        for service in services {
-            if text(service, "Name") != WILDCARD {
-                rows.push(row(service, text(service, "Name"), false));
+        for written in listener {
+            if !written.from_wildcard {
+                rows.push(written.clone());
                 continue;
             }
-            let is_ingress = entry.kind == ConfigKind::IngressGateway;
-            let fits = |name: &str| !is_ingress || protocol_of(&self.config_entries, name) == protocol;
-            let all = self.typical_names().into_iter().filter(|name| !named(name) && fits(name));
-            rows.extend(all.map(|name| row(service, &name, true)));
+
+            let is_ingress = written.gateway_kind == KIND_INGRESS_GATEWAY;
+            let fits = |name: &str| !is_ingress || protocol_of(&self.config_entries, name) == written.protocol;
+            let all = self.typical_names().into_iter().filter(|name| !is_named(name) && fits(name));
+            rows.extend(all.map(|service| GatewayService { service, ..written.clone() }));
         }
         rows
     }
@@ -186,16 +171,38 @@ impl Store {
     }
 }
 
-/// The services, port and protocol of each listener. A terminating gateway counts as one listener.
-fn listeners(entry: &ConfigEntry) -> Vec<(&[Value], u16, &str)> {
-    if entry.kind == ConfigKind::TerminatingGateway {
-        return vec![(entry.rows("Services"), 0, "")];
+/// The listeners of an ingress or terminating gateway's entry.
+fn listeners(row: &Row) -> Vec<Listener> {
+    let link = |name: &str| GatewayService {
+        gateway: row.entry.name.clone(),
+        service: name.to_owned(),
+        gateway_kind: row.entry.kind.as_str().to_owned(),
+        from_wildcard: name == WILDCARD,
+        create_index: row.entry.create_index,
+        modify_index: row.entry.modify_index,
+        ..GatewayService::default()
+    };
+
+    if let Some(gateway) = row.grants::<TerminatingGateway>() {
+        let links = gateway.services.iter().map(|service| GatewayService {
+            ca_file: service.ca_file.clone(),
+            cert_file: service.cert_file.clone(),
+            key_file: service.key_file.clone(),
+            sni: service.sni.clone(),
+            ..link(&service.name)
+        });
+        return vec![links.collect()];
     }
-    let port_of = |listener: &Value| listener["Port"].as_u64().and_then(|port| u16::try_from(port).ok());
-    let rows = entry.rows("Listeners").iter();
-    rows.map(|listener| {
-        let services = listener["Services"].as_array().map_or(&[][..], Vec::as_slice);
-        (services, port_of(listener).unwrap_or_default(), text(listener, "Protocol"))
-    })
-    .collect()
+
+    let mut listeners = Vec::new();
+    for listener in row.grants::<IngressGateway>().into_iter().flat_map(|gateway| &gateway.listeners) {
+        let links = listener.services.iter().map(|service| GatewayService {
+            port: u16::try_from(listener.port).unwrap_or_default(),
+            protocol: listener.protocol.clone(),
+            hosts: service.hosts.clone(),
+            ..link(&service.name)
+        });
+        listeners.push(links.collect());
+    }
+    listeners
 }

@@ -3,10 +3,9 @@
 //! Given one invalid expression, Envoy rejects the service's entire RBAC or route update and keeps its old
 //! configuration. One typo would then block every later deny intention, so invalid expressions are rejected on write.
 
-use lictor_types::config_entry::ConfigEntry;
+use lictor_types::policy::ServiceRouter;
 use lictor_types::{ApiError, SourceIntention};
 use regex_syntax::ast::{ErrorKind, parse::Parser};
-use serde_json::Value;
 
 /// Rejects expressions that are invalid in every dialect. Envoy may accept some that our parser does not, such as
 /// `/users/{id}`.
@@ -30,27 +29,23 @@ fn check(text: &str) -> Result<(), ApiError> {
 
 /// Validates the expressions of an intention.
 pub(crate) fn check_source(source: &SourceIntention) -> Result<(), ApiError> {
-    source.all_permissions().iter().try_for_each(|permission| {
-        check(&permission.http.path_regex)?;
-        permission.http.header.iter().try_for_each(|header| check(&header.regex))
+    source.rule().permissions().iter().try_for_each(|permission| {
+        check(&permission.conditions.path_regex)?;
+        permission.conditions.header.iter().try_for_each(|header| check(&header.regex))
     })
 }
 
 /// Validates the expressions of a router.
-pub(crate) fn check_routes(entry: &ConfigEntry) -> Result<(), ApiError> {
-    entry.rows("Routes").iter().try_for_each(|route| {
-        let http = &route["Match"]["HTTP"];
-        let values = ["Header", "QueryParam"].into_iter().filter_map(|name| http[name].as_array()).flatten();
-        values.map(|value| &value["Regex"]).chain([&http["PathRegex"]]).filter_map(Value::as_str).try_for_each(check)
-    })
+pub(crate) fn check_routes(router: &ServiceRouter) -> Result<(), ApiError> {
+    router.routes.iter().flat_map(|route| route.r#match.http.patterns()).try_for_each(check)
 }
 
 #[cfg(test)]
 mod tests {
     use lictor_types::command::{IntentionUpsert, IntentionsSet};
-    use lictor_types::config_entry::ConfigKind;
+    use lictor_types::policy::View;
     use lictor_types::{Command, ServiceIntentions, Timestamp};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::access::Authorizer;
@@ -70,8 +65,7 @@ mod tests {
     #[test]
     fn router_with_invalid_expression_is_rejected() {
         let checked = |http: Value| {
-            let written = json!({"Name": "web", "Routes": [{"Match": {"HTTP": http}}]});
-            check_routes(&ConfigEntry::parse(ConfigKind::ServiceRouter, &written).unwrap())
+            check_routes(&ServiceRouter::from_json(&json!({"Routes": [{"Match": {"HTTP": http}}]})).unwrap())
         };
         checked(json!({"PathRegex": "/a"})).unwrap();
         checked(json!({"PathRegex": "/a("})).unwrap_err();

@@ -28,6 +28,7 @@ use crate::history::Chunk;
 use crate::restore::Staged;
 use crate::store::Store;
 use crate::tables::Key;
+use crate::tables::config_entries::Row;
 use crate::tables::intentions::Destination;
 use crate::tables::kv::Tombstone;
 use crate::tables::nodes::node_key;
@@ -320,7 +321,9 @@ impl Store {
             section::STAGED => self.staged = from.decode::<Option<Staged>>()?.map(Into::into),
             section::COORDINATES => each(from, |row: NodeCoordinate| self.coordinates.insert(row))?,
             section::PREPARED_QUERIES => each(from, |query: PreparedQuery| self.prepared_queries.insert(query))?,
-            section::CONFIG_ENTRIES => each(from, |entry: ConfigEntry| self.config_entries.insert(entry))?,
+            section::CONFIG_ENTRIES => {
+                each(from, |entry: ConfigEntry| self.config_entries.insert(Row::new(entry).into()))?
+            }
             section::VIRTUAL_ADDRESSES => each(from, |row: VirtualAddress| {
                 self.virtual_addresses.insert(Key::from(row.service.to_ascii_lowercase()), row);
             })?,

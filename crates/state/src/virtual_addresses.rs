@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 
 use core::net::Ipv4Addr;
 use lictor_types::command::Effect;
-use lictor_types::config_entry::{ConfigEntry, ConfigKind};
+use lictor_types::config_entry::ConfigKind;
 use lictor_types::gateway::{VIRTUAL_TAG, VirtualAddress};
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::{Body, ServiceDefaults};
 use lictor_types::service::ServiceAddress;
 use lictor_types::{Answer, ApiError, Index, NodeService, Registration, Resource, ServiceName, VirtualAddressesSet};
 
@@ -18,20 +19,20 @@ use crate::changes::{Commit, Table};
 use crate::query::Filter;
 use crate::store::Store;
 use crate::tables::Key;
+use crate::tables::config_entries::Row;
 use crate::tables::services::connect_key;
 
 /// Maximum number of manual virtual IPs per service.
 const MANUAL_MAX: usize = 8;
 
 /// The services that get a virtual IP from this config entry.
-pub(crate) fn addressed_by(entry: &ConfigEntry) -> BTreeSet<String> {
+pub(crate) fn addressed_by(Row { entry, body, .. }: &Row) -> BTreeSet<String> {
     let own = || BTreeSet::from([entry.name.to_ascii_lowercase()]);
-    match entry.kind {
-        kind if kind.is_of_chain() => own(),
-        ConfigKind::ServiceDefaults if entry.field("Destination").is_object() => own(),
-        ConfigKind::TerminatingGateway => {
-            let names = entry.rows("Services").iter().filter_map(|service| service["Name"].as_str());
-            names.filter(|name| *name != WILDCARD).map(str::to_ascii_lowercase).collect()
+    match body {
+        _ if entry.kind.is_of_chain() => own(),
+        Body::ServiceDefaults(defaults) if defaults.destination.is_some() => own(),
+        Body::TerminatingGateway(gateway) => {
+            gateway.names().filter(|name| !name.is_empty() && *name != WILDCARD).map(str::to_ascii_lowercase).collect()
         }
         _ => BTreeSet::new(),
     }
@@ -49,7 +50,7 @@ impl Store {
             kinds.into_iter().any(|kind| self.config_entries.get(kind, service).is_some())
         };
         let is_external =
-            || self.config_entries.service_defaults(service).is_some_and(|it| it.field("Destination").is_object());
+            || self.config_entries.view::<ServiceDefaults>(service).is_some_and(|own| own.destination.is_some());
         let is_behind_gateway =
             || self.config_entries.of_kind(ConfigKind::TerminatingGateway).any(|it| addressed_by(it).contains(service));
         self.services.of_connect(service).next().is_some() || is_routed() || is_external() || is_behind_gateway()
@@ -63,8 +64,8 @@ impl Store {
     }
 
     /// Rejects a config entry that needs more virtual IPs than are left.
-    pub(crate) fn check_virtual_room_for(&self, entry: &ConfigEntry) -> Result<(), ApiError> {
-        let named = addressed_by(entry);
+    pub(crate) fn check_virtual_room_for(&self, row: &Row) -> Result<(), ApiError> {
+        let named = addressed_by(row);
         let needed = named.iter().filter(|service| self.virtual_addresses.get(service).is_none()).count();
         if self.virtual_addresses.has_room(needed) { Ok(()) } else { Err(exhausted()) }
     }

@@ -2,7 +2,8 @@
 //!
 //! An entry has a kind, a name and a body. The body is the normalized JSON of all other fields (`canonical`), which
 //! is the form that reads return and the log stores. `schema` lists the fields of each kind and `validate` checks
-//! their values. `service-intentions` entries are represented only by `crate::ServiceIntentions`.
+//! their values. Other code reads an entry through its view in `crate::policy`. `service-intentions` entries are
+//! represented only by `crate::ServiceIntentions`.
 //!
 //! Invariants
 //! - A body from `ConfigEntry::parse` contains only fields of its kind, correctly typed and normalized, so equal
@@ -23,10 +24,14 @@ use crate::{Index, ServiceIntentions};
 
 mod canonical;
 mod defaults;
+mod mistyped;
 mod schema;
 mod validate;
 
 pub use canonical::fold;
+pub(crate) use canonical::nanoseconds;
+#[doc(hidden)]
+pub use schema::stored_fields;
 pub use validate::CIPHER_SUITES;
 pub(crate) use validate::{check_exposed, is_method};
 
@@ -229,6 +234,7 @@ impl ConfigEntry {
     /// Validation failed. The message is Consul's.
     pub fn admit(&self) -> Result<(), String> {
         self.validate()?;
+        self.decode_body().map_err(|error| error.to_string())?;
         validate::admission_rules(self)
     }
 
@@ -259,6 +265,12 @@ impl ConfigEntry {
     /// The rows of the list under `name`.
     pub fn rows(&self, name: &str) -> &[Value] {
         self.field(name).as_array().map_or(&[], Vec::as_slice)
+    }
+
+    pub(crate) fn without_mistyped(&self) -> serde_json::Map<String, Value> {
+        let mut body = self.body.to_map();
+        mistyped::remove(&mut body, schema::of(self.kind));
+        body
     }
 
     /// A hash of everything except the indexes.

@@ -2,6 +2,7 @@
 
 pub mod difference;
 mod secrets;
+pub mod source_field;
 
 use std::net::IpAddr;
 

@@ -9,7 +9,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::config_entry::is_method;
-use crate::intention_ports::{self, PortSelector};
+use crate::intention_ports::PortSelector;
+use crate::intention_rule::PORTS_META_KEY;
 use crate::{Index, Timestamp, json, namespace_wildcard};
 
 /// The name that stands for every service.
@@ -445,10 +446,7 @@ impl Serialize for Intention {
             source_type: &source.kind,
             grant: source.into(),
             precedence: source.precedence,
-            meta: meta
-                .iter()
-                .filter(|(key, _)| ![ID_META_KEY, intention_ports::META_KEY].contains(&key.as_str()))
-                .collect(),
+            meta: meta.iter().filter(|(key, _)| ![ID_META_KEY, PORTS_META_KEY].contains(&key.as_str())).collect(),
             created_at: source.created_at.to_rfc3339(),
             updated_at: source.updated_at.to_rfc3339(),
             create_index: *create_index,

@@ -1,16 +1,9 @@
-//! The JWT requirements of intentions, which are stored as L7 permissions.
-//!
-//! A permission that needs a JWT gets two conditions on the header `x-lictor-jwt`: that its value is the requirement in
-//! JSON, and that it is absent. No request meets both. A denial with the permission's own conditions follows it. So
-//! every server stores a requirement, and a proxy that does not know it, such as Envoy, denies the requests that need it.
+//! The JWT requirements of intentions. `intention_rule` describes how they are stored.
 
 use serde::{Deserialize, Serialize};
 
-use crate::intention::{HeaderPermission, HttpPermission, IntentionPermission};
-use crate::{Action, SourceIntention, json};
-
-/// The reserved header name.
-const HEADER: &str = "x-lictor-jwt";
+pub use crate::intention_rule::{require, split};
+use crate::json;
 
 /// The `JWT` of a `service-intentions` entry, or of one permission.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +40,7 @@ pub struct RequiredClaim {
 }
 
 impl JwtRequirement {
-    fn check(&self) -> Result<(), &'static str> {
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
         if self.providers.is_empty() {
             return Err("JWT must name at least one provider");
         }
@@ -61,66 +54,14 @@ impl JwtRequirement {
     }
 }
 
-/// Makes what `source` allows need the JWT of its entry, and that of the permission at the same position in
-/// `of_permissions`. Under an entry's requirement, a request that matches no permission is denied.
-///
-/// Call it before [`IntentionPermission::normalize`], because a permission with a JWT needs no other condition.
-///
-/// # Errors
-/// A requirement has no provider, a provider no name, or a claim no path.
-pub fn require(
-    source: &mut SourceIntention,
-    of_entry: Option<&JwtRequirement>,
-    of_permissions: &[Option<JwtRequirement>],
-) -> Result<(), &'static str> {
-    of_permissions.iter().flatten().chain(of_entry).try_for_each(JwtRequirement::check)?;
-    let every_request = HttpPermission { path_prefix: "/".into(), ..HttpPermission::default() };
-    if of_entry.is_some() && source.action_of_all() == Some(Action::Allow) {
-        source.action = Action::Deny;
-        source.permissions.push(IntentionPermission { action: Action::Allow, http: every_request.clone() });
-    }
-    let denial = |http| IntentionPermission { action: Action::Deny, http };
-    for (at, mut permission) in std::mem::take(&mut source.permissions).into_iter().enumerate() {
-        let own = of_permissions.get(at).and_then(Option::as_ref);
-        if own.is_some() && permission.http == HttpPermission::default() {
-            permission.http = every_request.clone();
-        }
-        if permission.action == Action::Deny || own.or(of_entry).is_none() {
-            source.permissions.push(permission);
-            continue;
-        }
-        let otherwise = denial(permission.http.clone());
-        let condition = HeaderPermission { name: HEADER.into(), ..HeaderPermission::default() };
-        let stored =
-            |it: &JwtRequirement| HeaderPermission { exact: serde_json::json!(it).to_string(), ..condition.clone() };
-        permission.http.header.extend(of_entry.into_iter().chain(own).map(stored));
-        permission.http.header.push(HeaderPermission { present: true, invert: true, ..condition });
-        source.permissions.extend([permission, otherwise]);
-    }
-    let rest = denial(every_request);
-    if of_entry.is_some() && source.permissions.last().is_some_and(|last| *last != rest) {
-        source.permissions.push(rest);
-    }
-    Ok(())
-}
-
-/// The conditions of a stored permission, and the requirements that a request which meets them must satisfy.
-///
-/// A requirement that cannot be read stays among the conditions, so the permission matches no request.
-pub fn split(stored: &HttpPermission) -> (HttpPermission, Vec<JwtRequirement>) {
-    let values = stored.header.iter().filter(|it| it.name == HEADER && !(it.present && it.invert));
-    let requirements: Vec<JwtRequirement> =
-        values.map(|it| serde_json::from_str(&it.exact)).collect::<Result<_, _>>().unwrap_or_default();
-    let mut conditions = stored.clone();
-    conditions.header.retain(|it| requirements.is_empty() || it.name != HEADER);
-    (conditions, requirements)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::intention::{HttpPermission, IntentionPermission};
+    use crate::intention_rule::JWT_HEADER;
+    use crate::{Action, SourceIntention};
 
     fn of(provider: &str) -> Option<JwtRequirement> {
         (!provider.is_empty()).then(|| serde_json::from_value(json!({"Providers": [{"Name": provider}]})).unwrap())
@@ -169,8 +110,7 @@ mod tests {
 
     #[test]
     fn unreadable_requirement_stays_a_condition() {
-        let header =
-            json!([{"Name": HEADER, "Exact": "{\"Later\":1}"}, {"Name": HEADER, "Present": true, "Invert": true}]);
+        let header = json!([{"Name": JWT_HEADER, "Exact": "{\"Later\":1}"}, {"Name": JWT_HEADER, "Present": true, "Invert": true}]);
         let stored: HttpPermission = serde_json::from_value(json!({"Header": header})).unwrap();
         assert_eq!(split(&stored), (stored, Vec::new()));
     }

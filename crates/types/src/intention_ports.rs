@@ -1,24 +1,16 @@
 //! The ports of intentions: which of a destination's ports a source may call. Internal.
 //!
-//! A source with ports is stored as a denial, with its ports and permissions in its metadata. So every server stores it,
-//! and whatever does not know ports denies the source.
-//!
-//! In JSON such a source has `Ports` and no `Action`, and its permissions are named `PortPermissions`. A client that
-//! drops both fields writes back an invalid source, and not one that reaches more ports.
+//! In JSON a source with ports has `Ports` and no `Action`, and its permissions are named `PortPermissions`. A client
+//! that drops both fields writes back an invalid source, and not one that reaches more ports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::intention::{AUDIT_SOURCE, IntentionPermission};
-use crate::{Action, SourceIntention};
+use crate::intention::IntentionPermission;
 
-/// The key of `own_meta` that holds a [`PortRule`] in JSON.
-pub const META_KEY: &str = "lictor-ports";
-/// The most ports of one source.
-const PORTS_MAX: usize = 64;
 /// Kubernetes' limit on the name of a Service's port.
 const NAME_BYTES_MAX: usize = 63;
 
@@ -145,70 +137,14 @@ impl DeclaredPorts {
     }
 }
 
-#[doc(hidden)]
-impl SourceIntention {
-    /// Its ports, if it has any. A rule that this release cannot read leaves the denial.
-    pub fn port_rule(&self) -> Option<PortRule> {
-        let stored = self.own_meta.get(META_KEY).filter(|_| self.action_of_all() == Some(Action::Deny))?;
-        serde_json::from_str(stored).ok()
-    }
-
-    /// Its permissions, with or without ports.
-    pub fn all_permissions(&self) -> Vec<IntentionPermission> {
-        self.port_rule().map_or_else(|| self.permissions.clone(), |rule| rule.permissions)
-    }
-
-    /// Its metadata without the stored form of its ports.
-    pub fn user_meta(&self) -> BTreeMap<String, String> {
-        let mut meta = self.own_meta.clone();
-        if self.port_rule().is_some() {
-            meta.remove(META_KEY);
-        }
-        meta
-    }
-
-    /// Validates its permissions, and confines them or its allow to `ports`. No ports change nothing.
-    ///
-    /// # Errors
-    /// A message that begins with the field's name.
-    pub fn confine_to(&mut self, ports: Vec<PortSelector>) -> Result<(), String> {
-        if ports.is_empty() {
-            return Ok(());
-        }
-        if self.action_of_all() == Some(Action::Deny) {
-            return Err("Ports cannot be specified with the action 'deny': list the ports to allow instead".into());
-        }
-        if ports.len() > PORTS_MAX {
-            return Err(format!("Ports has {} entries, and the limit is {PORTS_MAX}", ports.len()));
-        }
-        // The stored denial would turn on audit mode.
-        if self.name.eq_ignore_ascii_case(AUDIT_SOURCE) {
-            return Err(format!("Ports cannot be specified on the source {AUDIT_SOURCE}"));
-        }
-
-        for (position, permission) in self.permissions.iter_mut().enumerate() {
-            permission.normalize().map_err(|problem| format!("Permissions[{position}].{problem}"))?;
-        }
-        let permissions = std::mem::take(&mut self.permissions);
-        self.set_port_rule(ports, permissions);
-        Ok(())
-    }
-
-    /// Makes it a source with `ports`, as read from JSON. No ports change nothing.
-    pub fn set_port_rule(&mut self, ports: Vec<PortSelector>, permissions: Vec<IntentionPermission>) {
-        if !ports.is_empty() {
-            self.action = Action::Deny;
-            self.permissions.clear();
-            self.own_meta.insert(META_KEY.into(), serde_json::json!(PortRule { ports, permissions }).to_string());
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::intention::AUDIT_SOURCE;
+    use crate::intention_rule::PORTS_META_KEY;
+    use crate::{Action, SourceIntention};
 
     fn confined(source: Value, ports: Value) -> Result<SourceIntention, String> {
         let mut source: SourceIntention = serde_json::from_value(source).unwrap();
@@ -233,7 +169,8 @@ mod tests {
 
     #[test]
     fn unreadable_rule_denies_and_is_retained() {
-        let stored = json!({"Name": "web", "Action": "deny", "LegacyMeta": {META_KEY: r#"{"Ports":[1],"Later":1}"#}});
+        let stored =
+            json!({"Name": "web", "Action": "deny", "LegacyMeta": {PORTS_META_KEY: r#"{"Ports":[1],"Later":1}"#}});
         let source: SourceIntention = serde_json::from_value(stored.clone()).unwrap();
 
         assert_eq!(source.port_rule(), None);

@@ -113,6 +113,12 @@ impl Opaque {
         self.0.clone()
     }
 
+    /// Borrows the object.
+    #[doc(hidden)]
+    pub fn as_map(&self) -> &serde_json::Map<String, serde_json::Value> {
+        &self.0
+    }
+
     /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &serde_json::Value)> {
         self.0.iter()

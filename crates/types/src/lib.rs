@@ -31,6 +31,8 @@ pub mod intention_jwt;
 #[doc(hidden)]
 pub mod intention_ports;
 #[doc(hidden)]
+pub mod intention_rule;
+#[doc(hidden)]
 pub mod issuer;
 pub mod json;
 pub mod keyring;
@@ -43,6 +45,8 @@ pub mod namespaced;
 pub mod node;
 #[doc(hidden)]
 pub mod permissive;
+#[doc(hidden)]
+pub mod policy;
 pub mod ports;
 pub mod prepared_query;
 pub mod query;

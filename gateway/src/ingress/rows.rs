@@ -12,9 +12,10 @@ use lictor_types::ConfigEntry;
 use lictor_types::gateway::GatewayService;
 use lictor_types::intention::WILDCARD;
 use lictor_types::json::Opaque;
+use lictor_types::policy::proxy_config::{LIMITS, PASSIVE_HEALTH_CHECK};
+use lictor_types::policy::{GatewayTls, IngressGateway, IngressListener, IngressService, TlsVersion};
 use lictor_types::service::Upstream;
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Map;
 
 use super::plans::UpstreamConfigs;
 
@@ -36,15 +37,22 @@ pub(super) struct Translation {
 pub(super) fn translate(entry: &ConfigEntry, services: &[GatewayService]) -> Translation {
     let mut translation = Translation::default();
     let Translation { header, rows, configs, warnings } = &mut translation;
-    header.listeners = entry.rows("Listeners").iter().filter_map(|it| listener(entry, it, warnings)).collect();
+    let gateway = entry.view::<IngressGateway>().unwrap_or_else(|error| {
+        warnings.push(format!("the entry cannot be decoded, so every listener stays closed: {error}"));
+        IngressGateway::default()
+    });
+    header.listeners =
+        gateway.listeners.iter().filter_map(|written| listener(&gateway.tls, written, warnings)).collect();
+
     let mut backends = BTreeMap::new();
     for upstream in ingress_upstreams(entry, services) {
         let Some(listener) = header.listeners.iter().find(|it| it.port == upstream.local_bind_port) else { continue };
+        let Ok(listed) = IngressService::from_upstream_config(upstream.config.as_map()) else { continue };
         let service = upstream.destination_name.to_ascii_lowercase();
         let mut backend = Backend::default();
         (backend.id, backend.target) = (format!("MeshService//{service}/0"), BackendTarget::Catalog);
         backend.chain = Some(upstream.destination_name.clone());
-        rows.push(Row::Route(route(listener, &upstream, &backend.id)));
+        rows.push(Row::Route(route(listener, &upstream, &listed, &backend.id)));
         let config = limits(&upstream.config);
         if *configs.entry(service.clone()).or_insert_with(|| config.clone()) != config {
             warnings.push(format!("{service} has different limits on several listeners; the lowest port's apply"));
@@ -57,39 +65,40 @@ pub(super) fn translate(entry: &ConfigEntry, services: &[GatewayService]) -> Tra
 }
 
 /// `None` if the listener must stay closed.
-fn listener(entry: &ConfigEntry, written: &Value, warnings: &mut Vec<String>) -> Option<Listener> {
-    let port = u16::try_from(written["Port"].as_u64()?).ok()?;
+fn listener(gateway: &GatewayTls, written: &IngressListener, warnings: &mut Vec<String>) -> Option<Listener> {
+    let port = u16::try_from(written.port).ok()?;
     let mut warn = |warning: &str| warnings.push(format!("port {port}: {warning}"));
-    let levels = [&written["TLS"], entry.field("TLS")];
-    let of_services = written["Services"].as_array().into_iter().flatten().map(|service| &service["TLS"]);
-    if levels.into_iter().chain(of_services).any(|tls| tls["SDS"].is_object()) {
+    let levels = [&written.tls, gateway];
+    if levels.iter().any(|tls| tls.sds.is_some()) || written.services.iter().any(|service| service.tls.sds.is_some()) {
         warn("TLS.SDS is not supported, so the listener stays closed; use a Gateway with a certificate Secret");
         return None;
     }
-    let has_tls = levels.iter().any(|tls| tls["Enabled"] == true);
-    let version = |name: &str| levels.iter().find_map(|tls| tls[name].as_str().filter(|it| !it.is_empty()));
-    if has_tls && matches!(version("TLSMinVersion"), Some("TLSv1_0" | "TLSv1_1")) {
+
+    let has_tls = levels.iter().any(|tls| tls.enabled);
+    let min_version = levels.iter().map(|tls| &tls.min_version).find(|version| version.is_set());
+    let max_version = levels.iter().map(|tls| &tls.max_version).find(|version| version.is_set());
+    if has_tls && matches!(min_version, Some(TlsVersion::V1_0 | TlsVersion::V1_1)) {
         warn("TLSMinVersion: versions before TLS 1.2 are not offered");
     }
-    if has_tls && matches!(version("TLSMaxVersion"), Some("TLSv1_0" | "TLSv1_1" | "TLSv1_2")) {
+    if has_tls && matches!(max_version, Some(TlsVersion::V1_0 | TlsVersion::V1_1 | TlsVersion::V1_2)) {
         warn("TLSMaxVersion has no effect; TLS 1.3 is offered");
     }
-    let suites = levels.iter().find_map(|tls| tls["CipherSuites"].as_array().filter(|it| !it.is_empty()));
+
     let mut listener = Listener::default();
-    listener.cipher_suites = suites.map(|names| names.iter().filter_map(Value::as_str).map(str::to_owned).collect());
+    listener.cipher_suites = levels.iter().map(|tls| &tls.cipher_suites).find(|names| !names.is_empty()).cloned();
     (listener.name, listener.port) = (port.to_string(), port);
-    listener.protocol = match (Protocol::named(written["Protocol"].as_str().unwrap_or_default()).is_http(), has_tls) {
+    listener.protocol = match (Protocol::named(&written.protocol).is_http(), has_tls) {
         (true, false) => ListenerProtocol::Http,
         (true, true) => ListenerProtocol::Https,
         (false, false) => ListenerProtocol::Tcp,
         (false, true) => ListenerProtocol::TlsTerminate,
     };
     listener.certificates.extend(has_tls.then(|| CERTIFICATE.to_owned()));
-    listener.requires_tls13 = version("TLSMinVersion") == Some("TLSv1_3");
+    listener.requires_tls13 = min_version == Some(&TlsVersion::V1_3);
     Some(listener)
 }
 
-fn route(listener: &Listener, upstream: &Upstream, backend: &str) -> Route {
+fn route(listener: &Listener, upstream: &Upstream, listed: &IngressService, backend: &str) -> Route {
     let (mut route, mut attachment) = (Route::default(), Attachment::default());
     let (mut rule, mut reference) = (Rule::default(), BackendRef::default());
     route.id = format!("IngressGateway/{}/{}", listener.port, upstream.destination_name);
@@ -100,10 +109,10 @@ fn route(listener: &Listener, upstream: &Upstream, backend: &str) -> Route {
     };
     attachment.listener.clone_from(&listener.name);
     if route.kind == RouteKind::Router {
-        attachment.hostnames = hostnames(upstream);
-        let changes = |name| upstream.config.get(name).and_then(|it| HeaderChanges::deserialize(it).ok());
-        rule.filters.extend(changes("RequestHeaders").map(Filter::RequestHeaders));
-        rule.filters.extend(changes("ResponseHeaders").map(Filter::ResponseHeaders));
+        attachment.hostnames = hostnames(&upstream.destination_name, &listed.hosts);
+        let changes = |modifiers| HeaderChanges::from_view(Some(modifiers));
+        rule.filters.extend(listed.request_headers.as_ref().map(changes).map(Filter::RequestHeaders));
+        rule.filters.extend(listed.response_headers.as_ref().map(changes).map(Filter::ResponseHeaders));
     }
     (reference.backend, reference.weight) = (Some(backend.to_owned()), 1);
     rule.backends = vec![reference];
@@ -112,12 +121,11 @@ fn route(listener: &Listener, upstream: &Upstream, backend: &str) -> Route {
 }
 
 /// The service's hosts without their ports; none if it takes every host.
-fn hostnames(upstream: &Upstream) -> Vec<String> {
-    let hosts = upstream.config.get("Hosts").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
-    let names = hosts.filter_map(|host| host.split(':').next());
+fn hostnames(service: &str, hosts: &[String]) -> Vec<String> {
+    let names = hosts.iter().filter_map(|host| host.split(':').next());
     let names: BTreeSet<String> = names.map(|name| name.trim_end_matches('.').to_ascii_lowercase()).collect();
     if names.is_empty() {
-        vec![format!("{}.ingress.*", upstream.destination_name.to_ascii_lowercase())]
+        vec![format!("{}.ingress.*", service.to_ascii_lowercase())]
     } else if names.contains(WILDCARD) {
         Vec::new()
     } else {
@@ -127,13 +135,14 @@ fn hostnames(upstream: &Upstream) -> Vec<String> {
 
 fn limits(config: &Opaque) -> Opaque {
     let setting = |name: &str| Some((name.to_owned(), config.get(name)?.clone()));
-    ["limits", "passive_health_check"].into_iter().filter_map(setting).collect::<Map<_, _>>().into()
+    [LIMITS, PASSIVE_HEALTH_CHECK].into_iter().filter_map(setting).collect::<Map<_, _>>().into()
 }
 
 #[cfg(test)]
 mod tests {
     use lictor_proxy_config::UpstreamSettings;
     use lictor_types::ConfigKind;
+    use serde_json::Value;
     use serde_json::json;
 
     use super::*;

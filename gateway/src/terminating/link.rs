@@ -15,9 +15,9 @@ use lictor_runtime::Tasks;
 use lictor_types::config_entry::ConfigEntryKey;
 use lictor_types::gateway::GatewayService;
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::{ServiceDefaults, TerminatingGateway};
 use lictor_types::query::ServiceQuery;
 use lictor_types::{Answer, ConfigEntry, ConfigKind, Consistency, Query, Read, ServiceName};
-use serde_json::Value;
 use tokio::sync::watch;
 
 use super::tls_files::{TlsFiles, TlsLoader};
@@ -55,8 +55,10 @@ struct Addresses {
 impl LinkSettings {
     pub(super) fn of(entry: Option<&ConfigEntry>, linked: &GatewayService) -> Self {
         let name = if linked.from_wildcard { WILDCARD } else { &linked.service };
-        let listed = entry.and_then(|entry| entry.rows("Services").iter().find(|it| it["Name"] == name));
-        Self { tls: TlsFiles::of(linked), keeps_host: listed.is_some_and(|it| it["DisableAutoHostRewrite"] == true) }
+        let gateway: TerminatingGateway = entry.and_then(|entry| entry.view().ok()).unwrap_or_default();
+        let listed = gateway.services.iter().find(|service| service.name == name);
+
+        Self { tls: TlsFiles::of(linked), keeps_host: listed.is_some_and(|service| service.disable_auto_host_rewrite) }
     }
 }
 
@@ -151,10 +153,10 @@ async fn follow(watcher: QueryWatcher, service: ServiceName, datacenter: String,
 }
 
 fn destination(defaults: &ConfigEntry) -> Vec<Address> {
-    let destination = defaults.field("Destination");
-    let Some(port) = destination["Port"].as_u64().and_then(|port| u16::try_from(port).ok()) else { return Vec::new() };
-    let hosts = destination["Addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    hosts.map(|host| (host.to_owned(), port)).collect()
+    // As the servers read it, so that the catalog's instances never stand in for the addresses.
+    let destination = defaults.readable::<ServiceDefaults>().destination.unwrap_or_default();
+
+    destination.endpoints().map(|(host, port)| (host.to_owned(), port)).collect()
 }
 
 #[cfg(test)]

@@ -14,7 +14,9 @@ use std::time::Duration;
 use kube::Client;
 use lictor_client::encode_path;
 use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_types::config_entry::PROXY_DEFAULTS_NAME;
 use lictor_types::namespace_wildcard::is_foreign;
+use lictor_types::policy::{MutualTlsMode, ProxyDefaults, ServiceDefaults};
 use lictor_types::traffic::Table;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
@@ -197,22 +199,14 @@ async fn read_instances(
 
 /// A service's own mode overrides the default for all proxies.
 async fn are_permissive(servers: &Servers, services: &[String]) -> Result<bool, ServerError> {
-    let default = mutual_tls_mode(servers, "proxy-defaults", "global").await?;
+    let global = servers.config_entry::<ProxyDefaults>(PROXY_DEFAULTS_NAME).await?.unwrap_or_default();
     for service in services {
-        let own = mutual_tls_mode(servers, "service-defaults", service).await?;
-        if own.as_deref().or(default.as_deref()) != Some("permissive") {
+        let own = servers.config_entry::<ServiceDefaults>(service).await?.unwrap_or_default();
+        if *own.mutual_tls_mode.or(&global.mutual_tls_mode) != MutualTlsMode::Permissive {
             return Ok(false);
         }
     }
     Ok(true)
-}
-
-async fn mutual_tls_mode(servers: &Servers, kind: &str, name: &str) -> Result<Option<String>, ServerError> {
-    match servers.get::<Value>(&format!("/v1/config/{kind}/{}", encode_path(name)), &[]).await {
-        Ok(entry) => Ok(entry["MutualTLSMode"].as_str().filter(|mode| !mode.is_empty()).map(str::to_owned)),
-        Err(error) if error.status() == Some(404) => Ok(None),
-        Err(error) => Err(error),
-    }
 }
 
 #[cfg(test)]

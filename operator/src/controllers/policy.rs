@@ -31,11 +31,13 @@ mod effect;
 pub(crate) mod enforcement;
 mod entries;
 mod entry;
+mod external_auth;
 pub(crate) mod gateways;
 pub(crate) mod guards;
 mod intentions;
 mod mesh_restrictions;
 mod names;
+pub(crate) mod normalized;
 pub(crate) mod outdated_crd;
 mod owned_secret;
 pub(crate) mod owners;
@@ -53,6 +55,7 @@ pub(crate) mod resource;
 mod salvage;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+mod stored;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]

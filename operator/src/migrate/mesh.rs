@@ -6,12 +6,19 @@ use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Decision, Naming, Profile};
 use lictor_peering::mesh::{target_datacenter, target_peer};
 use lictor_proxy_config::guards::{AUTHORIZER_NEEDS_HTTP, Authorizer, AuthorizerTarget, Guards};
+use lictor_types::config_entry::{MESH_NAME, PROXY_DEFAULTS_NAME};
 use lictor_types::intention::WILDCARD;
+use lictor_types::intention_rule::Rule;
 use lictor_types::namespaced::{dotted, split};
-use serde_json::Value;
+use lictor_types::policy::{
+    self, Body, KindView, MutualTlsMode, ProxyDefaults, ResolverTarget, ServiceDefaults, ServiceResolver,
+    TerminatingGateway,
+};
+use lictor_types::{Action, SourceIntention};
 
 use super::input::Input;
 use super::{Finding, Outcome, egress};
+use crate::controllers::policy::normalized::{self, IntentionsBody};
 use crate::controllers::policy::references::{self, Reference};
 use crate::controllers::policy::resource::Resource;
 use crate::controllers::policy::{guards, protocols, wildcards};
@@ -25,12 +32,14 @@ pub(super) struct Mesh<'a> {
     pub datacenter: &'a ConsulDatacenter,
     pub observed: Observed,
     /// The bodies of the accepted resources, by target.
-    entries: BTreeMap<(Kind, String), Value>,
+    entries: BTreeMap<(Kind, String), Body>,
+    /// The local sources of the accepted intentions, by destination.
+    sources: BTreeMap<String, Vec<SourceIntention>>,
 }
 
 impl<'a> Mesh<'a> {
     pub(super) fn new(datacenter: &'a ConsulDatacenter) -> Self {
-        Self { datacenter, observed: Observed::default(), entries: BTreeMap::new() }
+        Self { datacenter, observed: Observed::default(), entries: BTreeMap::new(), sources: BTreeMap::new() }
     }
 
     pub(super) fn is_of(&self, datacenter: &ConsulDatacenter) -> bool {
@@ -44,8 +53,12 @@ impl<'a> Mesh<'a> {
 
     /// Records an accepted resource.
     pub(super) fn store(&mut self, resource: &Resource) {
-        let body = resource.body().and_then(|body| body.parse().ok());
-        self.entries.extend(body.map(|body| ((resource.kind, resource.target.clone()), body)));
+        let Some(body) = resource.body() else { return };
+
+        self.entries.insert((resource.kind, resource.target.clone()), normalized::any_view(resource.kind, body));
+        if resource.kind == Kind::ServiceIntentions {
+            self.sources.insert(resource.target.clone(), IntentionsBody::parse(body).sources);
+        }
     }
 
     /// What has no effect in an accepted resource.
@@ -67,7 +80,7 @@ impl<'a> Mesh<'a> {
             let service = self.shown(service);
             warnings.push(format!("{field}: needs a ServiceDefaults that gives {service:?} an HTTP protocol"));
         }
-        if self.field(resource.kind, service, "/MutualTLSMode") == Some("permissive") && !self.allows_permissive() {
+        if self.mode(resource.kind, service) == Some(&MutualTlsMode::Permissive) && !self.allows_permissive() {
             let fix = "needs a Mesh resource that sets allowEnablingPermissiveMutualTLS";
             warnings.push(format!("spec.mutualTLSMode: {fix}; the servers reject the entry without it"));
         }
@@ -75,7 +88,7 @@ impl<'a> Mesh<'a> {
     }
 
     /// A sidecar calls an authorizer in the mesh as its own service.
-    fn denied_authorizers(&self, resource: &Resource, body: &Value, input: &Input) -> Vec<String> {
+    fn denied_authorizers(&self, resource: &Resource, body: &Body, input: &Input) -> Vec<String> {
         let service = &resource.target;
         let guards = guards::of(service, body);
         if resource.kind == Kind::ServiceDefaults && !guards.authorizers.is_empty() && !self.is_http(resource, input) {
@@ -104,8 +117,8 @@ impl<'a> Mesh<'a> {
         let callers = wildcards::patterns(caller);
         // The most specific destination that has a source for the caller decides.
         for destination in wildcards::patterns(service) {
-            let Some(body) = self.entries.get(&(Kind::ServiceIntentions, destination)) else { continue };
-            let named = |name: &String| sources(body).find(|source| source["Name"] == **name);
+            let Some(sources) = self.sources.get(&destination) else { continue };
+            let named = |name: &String| sources.iter().find(|source| source.name == *name);
             if let Some(source) = callers.iter().find_map(named) {
                 let some_pass = allows(source) || is_l7(source) && default_allow;
                 return !some_pass;
@@ -150,7 +163,7 @@ impl<'a> Mesh<'a> {
         for name in authorizers {
             let cause = if has_routes(name) || has_guards(name) {
                 "it has routes or guards"
-            } else if self.sources_of(name).any(|source| source["Ports"].is_array()) {
+            } else if self.sources_of(name).any(|source| matches!(source.rule(), Rule::Ports { .. })) {
                 "its intentions have ports"
             } else {
                 continue;
@@ -165,17 +178,20 @@ impl<'a> Mesh<'a> {
         lines
     }
 
-    /// The bodies of the accepted resources of one kind.
-    pub(super) fn bodies(&self, kind: Kind) -> impl Iterator<Item = &Value> {
-        self.entries.iter().filter(move |((of, _), _)| *of == kind).map(|(_, body)| body)
+    /// The accepted terminating gateways.
+    pub(super) fn terminating_gateways(&self) -> impl Iterator<Item = &TerminatingGateway> {
+        self.entries.values().filter_map(TerminatingGateway::within)
     }
 
     /// The services of an ingress or terminating gateway to which no intention opens the way.
     fn denied_by_gateway(&self, resource: &Resource) -> Vec<String> {
         let gateway = &resource.target;
-        let Some(body) = self.entries.get(&(resource.kind, gateway.clone())) else { return Vec::new() };
-        let lists = body["Listeners"].as_array().into_iter().flatten().chain([body]);
-        let services = lists.filter_map(|it| it["Services"].as_array()).flatten().filter_map(|it| it["Name"].as_str());
+        let services: BTreeSet<&str> = match self.entries.get(&(resource.kind, gateway.clone())) {
+            Some(Body::IngressGateway(gateway)) => gateway.names().collect(),
+            Some(Body::TerminatingGateway(gateway)) => gateway.names().collect(),
+            _ => return Vec::new(),
+        };
+
         let warning = |service: &str| {
             let caller = match resource.kind {
                 Kind::IngressGateway if service == WILDCARD && self.mentions(gateway) => return None,
@@ -190,18 +206,20 @@ impl<'a> Mesh<'a> {
             let service = self.shown(service);
             Some(format!("no intention allows {caller} to call {service:?}, so the calls are denied: {ALLOW_FIX}"))
         };
-        services.collect::<BTreeSet<_>>().into_iter().filter_map(warning).collect()
+        services.into_iter().filter_map(warning).collect()
     }
 
     /// The datacenters to which a resolver sends calls, with a peer as its [`target_datacenter`].
     pub(super) fn remote_targets(&self, resource: &Resource) -> BTreeSet<String> {
-        let body = self.entries.get(&(resource.kind, resource.target.clone())).unwrap_or(&Value::Null);
-        let failovers = || body["Failover"].as_object().into_iter().flat_map(|it| it.values());
-        let targets = failovers().filter_map(|it| it["Targets"].as_array()).flatten().chain([&body["Redirect"]]);
-        let text = |value: &Value| value.as_str().filter(|it| !it.is_empty()).map(str::to_owned);
-        let listed = failovers().filter_map(|it| it["Datacenters"].as_array()).flatten().filter_map(text);
-        let place = |it: &Value| text(&it["Peer"]).map(|it| target_datacenter(&it)).or_else(|| text(&it["Datacenter"]));
-        targets.filter_map(place).chain(listed).collect()
+        let Some(resolver) = self.view::<ServiceResolver>(resource.kind, &resource.target) else {
+            return BTreeSet::new();
+        };
+        let datacenter = |ResolverTarget { peer, datacenter, .. }: &ResolverTarget| {
+            if peer.is_empty() { datacenter.clone() } else { target_datacenter(peer) }
+        };
+
+        let listed = resolver.each_failover().flat_map(|failover| failover.datacenters.clone());
+        resolver.each_target().map(|target| datacenter(target)).chain(listed).filter(|name| !name.is_empty()).collect()
     }
 
     /// Notes what the calls of `subject` to another datacenter, or to a peer, need.
@@ -235,25 +253,23 @@ impl<'a> Mesh<'a> {
 
     /// Whether the service accepts connections without mTLS.
     pub(super) fn is_permissive(&self, service: &str) -> bool {
-        let own = self.field(Kind::ServiceDefaults, service, "/MutualTLSMode");
-        let mode = own.or_else(|| self.field(Kind::ProxyDefaults, "global", "/MutualTLSMode"));
-        mode == Some("permissive") && self.allows_permissive()
+        let mode = self.mode(Kind::ServiceDefaults, service).or(self.mode(Kind::ProxyDefaults, PROXY_DEFAULTS_NAME));
+
+        mode == Some(&MutualTlsMode::Permissive) && self.allows_permissive()
     }
 
     /// Whether a resource is about the service, or an intention names it as a source.
     pub(super) fn mentions(&self, service: &str) -> bool {
-        self.entries.iter().any(|((kind, target), body)| {
-            let is_of_service = kind.entry_kind().is_some_and(|kind| kind.starts_with("service-"));
-            is_of_service && (target == service || sources(body).any(|source| source["Name"] == service))
-        })
+        let is_of_service = |kind: &Kind| kind.entry_kind().is_some_and(|kind| kind.starts_with("service-"));
+
+        self.entries.keys().any(|(kind, target)| is_of_service(kind) && target == service)
+            || self.sources.values().flatten().any(|source| source.name == service)
     }
 
     /// Whether the call is denied only because no intention decides it. Without ACLs, Consul allows it.
     pub(super) fn denies_by_default(&self, caller: &str, service: &str) -> bool {
         let callers = wildcards::patterns(caller);
-        let matches = |source: &Value| {
-            callers.iter().any(|it| source["Name"].as_str().is_some_and(|name| name.eq_ignore_ascii_case(it)))
-        };
+        let matches = |source: &SourceIntention| callers.iter().any(|caller| source.name.eq_ignore_ascii_case(caller));
         self.is_default_deny() && !self.sources_of(service).any(|it| matches(it) && (allows(it) || !is_l7(it)))
     }
 
@@ -268,14 +284,12 @@ impl<'a> Mesh<'a> {
         spec.acl.default_intention == Decision::Deny && spec.federation.primary.is_none()
     }
 
-    fn sources_of(&self, service: &str) -> impl Iterator<Item = &Value> {
-        let destinations = wildcards::patterns(service).into_iter();
-        destinations.filter_map(|it| self.entries.get(&(Kind::ServiceIntentions, it))).flat_map(sources)
+    fn sources_of(&self, service: &str) -> impl Iterator<Item = &SourceIntention> {
+        wildcards::patterns(service).into_iter().filter_map(|destination| self.sources.get(&destination)).flatten()
     }
 
     fn allows_permissive(&self) -> bool {
-        let mesh = self.entries.get(&(Kind::Mesh, "mesh".to_owned()));
-        mesh.is_some_and(|mesh| mesh["AllowEnablingPermissiveMutualTLS"] == true)
+        self.view::<policy::Mesh>(Kind::Mesh, MESH_NAME).is_some_and(|mesh| mesh.allow_enabling_permissive_mutual_tls)
     }
 
     /// Whether the protocol of the resource's service is based on HTTP.
@@ -285,28 +299,38 @@ impl<'a> Mesh<'a> {
             let service = input.services_in(namespace).iter().find(|service| service.name == name)?;
             protocols::of_port(service, service.ports.first()?)
         };
-        self.field(Kind::ServiceDefaults, &resource.target, "/Protocol")
-            .or_else(|| of_port().filter(|_| self.datacenter.spec.profile == Profile::Kubernetes))
-            .or_else(|| self.field(Kind::ProxyDefaults, "global", "/Config/protocol"))
-            .is_some_and(|protocol| protocol != "tcp")
+        let own = self.view::<ServiceDefaults>(Kind::ServiceDefaults, &resource.target).map(|own| own.protocol.clone());
+
+        own.filter(|protocol| !protocol.is_empty())
+            .or_else(|| of_port().filter(|_| self.datacenter.spec.profile == Profile::Kubernetes).map(str::to_owned))
+            .or_else(|| self.view::<ProxyDefaults>(Kind::ProxyDefaults, PROXY_DEFAULTS_NAME)?.protocol())
+            .is_some_and(|protocol| !protocol.is_empty() && protocol != "tcp")
     }
 
-    fn field(&self, kind: Kind, target: &str, pointer: &str) -> Option<&str> {
-        self.entries.get(&(kind, target.to_owned()))?.pointer(pointer)?.as_str().filter(|value| !value.is_empty())
-    }
-}
+    /// The mTLS mode of an entry, if it sets one.
+    fn mode(&self, kind: Kind, target: &str) -> Option<&MutualTlsMode> {
+        let mode = match self.entries.get(&(kind, target.to_owned()))? {
+            Body::ServiceDefaults(own) => &own.mutual_tls_mode,
+            Body::ProxyDefaults(global) => &global.mutual_tls_mode,
+            _ => return None,
+        };
 
-fn sources(body: &Value) -> impl Iterator<Item = &Value> {
-    body["Sources"].as_array().into_iter().flatten()
+        Some(mode).filter(|mode| mode.is_set())
+    }
+
+    fn view<V: KindView>(&self, kind: Kind, target: &str) -> Option<&V> {
+        V::within(self.entries.get(&(kind, target.to_owned()))?)
+    }
 }
 
 /// A request that matches none of an L7 source's permissions gets the default.
-fn is_l7(source: &Value) -> bool {
-    source["Permissions"].as_array().is_some_and(|permissions| !permissions.is_empty())
+fn is_l7(source: &SourceIntention) -> bool {
+    matches!(source.rule(), Rule::Permissions(_))
 }
 
-fn allows(source: &Value) -> bool {
-    let mut rules = source["Permissions"].as_array().into_iter().flatten().chain([source]);
-
-    source["Ports"].is_array() || rules.any(|rule| rule["Action"] == "allow")
+fn allows(source: &SourceIntention) -> bool {
+    match source.rule() {
+        Rule::Permissions(permissions) => permissions.iter().any(|permission| permission.action == Action::Allow),
+        rule => rule.action() != Some(Action::Deny),
+    }
 }

@@ -1,9 +1,7 @@
 //! What users have stored in Lictor's datacenter, which an import replaces. The operator writes its own objects again.
 
-use std::collections::BTreeMap;
-
 use lictor_types::config_entry::ConfigKind;
-use serde::Deserialize;
+use lictor_types::policy::{Header, Listed};
 
 use super::contents::{Contents, Kind};
 use crate::Result;
@@ -19,13 +17,6 @@ const NOUNS: [(Kind, &str); 5] = [
     (Kind::Query, "prepared query definition"),
 ];
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ConfigEntry {
-    name: Option<String>,
-    meta: Option<BTreeMap<String, String>>,
-}
-
 /// Empty if nothing would be lost.
 pub(super) async fn describe(servers: &Servers) -> Result<String> {
     let contents = Contents::read_lictor(&servers.client).await?;
@@ -39,19 +30,13 @@ pub(super) async fn describe(servers: &Servers) -> Result<String> {
     }
 
     for kind in ConfigKind::ALL.into_iter().map(ConfigKind::as_str).chain(["service-intentions"]) {
-        let entries: Vec<ConfigEntry> = servers.get(&format!("/v1/config/{kind}"), &[]).await?;
-        let unmanaged = entries.iter().filter(|entry| !entry.is_managed());
-        let names = Vec::from_iter(unmanaged.map(|entry| entry.name.as_deref().unwrap_or(kind)));
+        let entries: Vec<Listed<Header>> = servers.get(&format!("/v1/config/{kind}"), &[]).await?;
+        let unmanaged = entries.iter().filter(|entry| !entry.is_from_kubernetes());
+        let names = Vec::from_iter(unmanaged.map(|entry| if entry.name.is_empty() { kind } else { &entry.name }));
         if !names.is_empty() {
             parts.push(format!("{kind} for {}", some_of(names)));
         }
     }
 
     Ok(parts.join(", "))
-}
-
-impl ConfigEntry {
-    fn is_managed(&self) -> bool {
-        self.meta.as_ref().and_then(|meta| meta.get("external-source")).is_some_and(|source| source == "kubernetes")
-    }
 }

@@ -9,7 +9,7 @@ use lictor_runtime::Cidr;
 use lictor_types::address_table::{HEADER_KEY, Header, MeshPod, Row, RowOptions, ServicePort, row_key};
 use lictor_types::encoding::decode;
 use lictor_types::gateway::VIRTUAL_NETWORK;
-use serde_json::Value;
+use lictor_types::policy::{Listed, Mesh};
 
 use super::lookup::{self, Resolved};
 use super::observed::EXAMINED_MAX;
@@ -111,8 +111,8 @@ impl Trace<'_> {
 
     /// A call that the sidecar forwards in plain text, unless the mesh forbids that.
     pub(super) async fn outside(&mut self, what: String, target: &Target, resolved: &Resolved) -> Step<()> {
-        let mesh: Option<Value> = self.servers.find("/v1/config/mesh/mesh", &[]).await?;
-        if mesh.is_some_and(|mesh| mesh["TransparentProxy"]["MeshDestinationsOnly"] == true) {
+        let mesh: Option<Listed<Mesh>> = self.servers.find("/v1/config/mesh/mesh", &[]).await?;
+        if mesh.is_some_and(|mesh| mesh.transparent_proxy.mesh_destinations_only) {
             let fix = "add the target to the mesh, or exclude it with the annotation transparent-proxy-exclude-outbound-cidrs";
             return Err(
                 Check::failed(STEP, format!("{what}, and the Mesh resource sets meshDestinationsOnly"), fix).into()

@@ -1,5 +1,6 @@
 //! Names the change behind a deny.
 
+use lictor_types::history::source_field::SourceField;
 use lictor_types::history::{Change, kind};
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespace_wildcard::pattern_for;
@@ -31,11 +32,8 @@ impl Trace<'_> {
         query.extend(destinations.iter().map(|name| ("name", name.as_str())));
         let Ok(page) = changes::fetch(&self.servers.client, &query).await else { return String::new() };
         let is_decisive = |field: &str| {
-            let parts = field.strip_prefix("Sources[").and_then(|rest| rest.split_once("]."));
-            parts.is_some_and(|(source, field)| {
-                sources.iter().any(|it| it.eq_ignore_ascii_case(source))
-                    && (field == "Action" || field.starts_with("Permissions") || field.starts_with("Port"))
-            })
+            let field = SourceField::parse(field).filter(SourceField::is_decisive);
+            field.is_some_and(|field| sources.iter().any(|source| source.eq_ignore_ascii_case(field.source)))
         };
         let line = |change: &Change| {
             let mut decisive = change.differences.iter().find(|changed| is_decisive(&changed.field))?.clone();

@@ -2,81 +2,51 @@
 
 use std::net::IpAddr;
 
-use serde::Deserialize;
+use lictor_types::policy::{ExternalDestination, Listed, ServiceDefaults, TerminatingGateway};
 
 use super::route::{Call, STEP};
 use super::target::Target;
 use super::{Step, Trace};
 use crate::checks::Check;
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Defaults {
-    name: String,
-    destination: Option<Destination>,
-}
+/// The port of `destination`, if it has the host of `target`.
+fn port_at(destination: &ExternalDestination, target: &Target) -> Option<u16> {
+    let is_host = |listed: &str| match listed.parse::<IpAddr>() {
+        Ok(address) => target.address() == Some(address),
+        Err(_) => listed.trim_end_matches('.').eq_ignore_ascii_case(target.host.trim_end_matches('.')),
+    };
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Destination {
-    addresses: Option<Vec<String>>,
-    #[serde(default)]
-    port: u16,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Gateway {
-    name: String,
-    services: Option<Vec<Linked>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Linked {
-    name: String,
-}
-
-impl Destination {
-    fn has_host(&self, target: &Target) -> bool {
-        let is_host = |listed: &String| match listed.parse::<IpAddr>() {
-            Ok(address) => target.address() == Some(address),
-            Err(_) => listed.trim_end_matches('.').eq_ignore_ascii_case(target.host.trim_end_matches('.')),
-        };
-        self.addresses.iter().flatten().any(is_host)
-    }
-}
-
-impl Gateway {
-    fn lists(&self, service: &str) -> bool {
-        self.services.iter().flatten().any(|linked| linked.name.eq_ignore_ascii_case(service))
-    }
+    destination.endpoints().find(|(listed, _)| is_host(listed)).map(|(_, port)| port)
 }
 
 impl Trace<'_> {
     /// The call through a terminating gateway, if one lists a destination with the host and port of `target`.
     pub(super) async fn follow_destination(&mut self, target: &Target) -> Step<Option<Call>> {
-        let defaults: Option<Vec<Defaults>> = self.servers.find("/v1/config/service-defaults", &[]).await?;
+        let defaults: Option<Vec<Listed<ServiceDefaults>>> =
+            self.servers.find("/v1/config/service-defaults", &[]).await?;
         let mut ports = Vec::new();
-        for Defaults { name, destination } in defaults.unwrap_or_default() {
-            if let Some(destination) = destination.filter(|destination| destination.has_host(target)) {
-                ports.push((destination.port, name));
+        for Listed { header, view, .. } in defaults.unwrap_or_default() {
+            if let Some(port) = view.destination.and_then(|destination| port_at(&destination, target)) {
+                ports.push((port, header.name));
             }
         }
         if ports.is_empty() {
             return Ok(None);
         }
 
-        let gateways: Option<Vec<Gateway>> = self.servers.find("/v1/config/terminating-gateway", &[]).await?;
+        let gateways: Option<Vec<Listed<TerminatingGateway>>> =
+            self.servers.find("/v1/config/terminating-gateway", &[]).await?;
         let mut listed_ports = Vec::new();
         for (port, service) in ports {
-            let Some(gateway) = gateways.iter().flatten().find(|gateway| gateway.lists(&service)) else { continue };
+            let lists_it =
+                |gateway: &TerminatingGateway| gateway.names().any(|name| name.eq_ignore_ascii_case(&service));
+            let Some(gateway) = gateways.iter().flatten().find(|gateway| lists_it(gateway)) else { continue };
             if target.port.is_some_and(|dialled| dialled != port) {
                 listed_ports.push(port);
                 continue;
             }
 
-            let [name, gateway] = [&service, &gateway.name].map(|name| self.scope.short(name));
+            let [name, gateway] = [&service, &gateway.header.name].map(|name| self.scope.short(name));
             let message = format!("{target} is the destination {name}, behind the terminating gateway {gateway}");
             self.record(Check::ok(STEP, message))?;
             return Ok(Some(Call::to(&service)));

@@ -2,6 +2,7 @@
 
 use lictor_proxy_config::HeaderChanges;
 use lictor_route_table::{Filter, PathChange};
+use lictor_types::policy::{Header, View};
 
 use super::rules::title;
 use crate::output::some_of;
@@ -40,7 +41,7 @@ pub(super) fn describe(filter: &Filter) -> String {
         Filter::RateLimit(it) => format!("allows {} requests in {:?} at each pod; more get 429", it.requests, it.per),
         Filter::MaxRequestBody { bytes } => format!("allows a body of {bytes} bytes; a larger one gets 413"),
         Filter::Jwt(it) => {
-            let providers = it.providers.iter().filter_map(|provider| provider["Name"].as_str());
+            let providers = it.providers.iter().flat_map(Header::from_json).map(|provider| provider.name);
             format!("requires a JWT of [{}]; else 401, or 403 for its claims", some_of(providers))
         }
         Filter::ExternalAuth(it) => format!("lets {} decide", title(&it.backend)),

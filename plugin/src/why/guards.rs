@@ -7,7 +7,8 @@ use http::Method;
 use lictor_client::encode_path;
 use lictor_proxy_config::guards::{Authorizer, AuthorizerTarget, Guards, RateLimit, Traffic};
 use lictor_proxy_config::{Match, Protocol};
-use serde_json::{Value, json};
+use lictor_types::policy::{Listed, ProxyDefaults, ServiceDefaults};
+use serde_json::json;
 
 use super::instances::Backend;
 use super::observed::Observed;
@@ -75,14 +76,13 @@ impl Trace<'_> {
         let query = [("dc", datacenter)];
         let path = format!("/v1/config/service-defaults/{}", encode_path(service));
         let (own, global) = tokio::try_join!(
-            self.servers.find::<Value>(&path, &query),
-            self.servers.find::<Value>("/v1/config/proxy-defaults/global", &query),
+            self.servers.find::<Listed<ServiceDefaults>>(&path, &query),
+            self.servers.find::<Listed<ProxyDefaults>>("/v1/config/proxy-defaults/global", &query),
         )?;
         let (own, global) = (own.unwrap_or_default(), global.unwrap_or_default());
 
-        let mut protocols = [&own["Protocol"], &global["Config"]["protocol"]].into_iter().filter_map(Value::as_str);
-        let protocol = protocols.find(|name| !name.is_empty()).unwrap_or_default().to_ascii_lowercase();
-        Ok((Guards::from_entries(service, &[&global, &own]), Protocol::named(&protocol)))
+        let protocol = Protocol::named(&own.protocol_or(&global).unwrap_or_default());
+        Ok((Guards::from_defaults(service, &global, &own), protocol))
     }
 
     async fn check_authorizer(

@@ -15,7 +15,7 @@ use lictor_types::direct_ports;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::chain::{self, Resolver};
+use super::chain::{self, Chain, ChainResponse, ChainTarget, Resolver};
 use super::observed::{EXAMINED_MAX, Observed};
 use super::request::Payload;
 use super::route::Call;
@@ -123,15 +123,20 @@ impl Backend {
         proxies.any(|proxy| proxy.pod() == name && proxy.service["Meta"][direct_ports::META].is_null())
     }
 
-    fn of_target(target: &Value, home: &str, scope: Scope<'_>, payload: &Payload) -> Self {
-        let text = |pointer: &str| target.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
-        let (service, subset, datacenter) = (text("/Service"), text("/ServiceSubset"), text("/Datacenter"));
-        let subset = if subset.is_empty() { subset } else { format!(" (subset {subset})") };
+    fn of_target(target: &ChainTarget, home: &str, scope: Scope<'_>, payload: &Payload) -> Self {
+        let ChainTarget { service, service_subset, datacenter, subset, .. } = target;
+        let subset_name = if service_subset.is_empty() { String::new() } else { format!(" (subset {service_subset})") };
         let location = if datacenter == home { String::new() } else { format!(" in datacenter {datacenter}") };
-        let (label, is_only_passing) =
-            (format!("{}{subset}{location}", scope.short(&service)), target["Subset"]["OnlyPassing"] == true);
-        let (filter, payload) = (text("/Subset/Filter"), payload.clone());
-        Self { service, datacenter, label, filter, is_only_passing, instances: Vec::new(), payload }
+
+        Self {
+            service: service.clone(),
+            datacenter: datacenter.clone(),
+            label: format!("{}{subset_name}{location}", scope.short(service)),
+            filter: subset.filter.clone(),
+            is_only_passing: subset.only_passing,
+            instances: Vec::new(),
+            payload: payload.clone(),
+        }
     }
 }
 
@@ -143,13 +148,17 @@ impl Trace<'_> {
         if let Some(peer) = target_peer(datacenter) {
             return Err(self.check_peer(&call.service, peer).await?.into());
         }
-        let mut chain = Value::Null;
+        let mut chain = Chain::default();
         if !call.is_direct {
             let path = format!("/v1/discovery-chain/{}", encode_path(&call.service));
-            chain = self.servers.get::<Value>(&path, &[("compile-dc", datacenter)]).await?["Chain"].take();
+            chain = self.servers.get::<ChainResponse>(&path, &[("compile-dc", datacenter)]).await?.chain;
         }
-        if call.is_direct || chain["Default"] == true {
-            let target = serde_json::json!({ "Service": call.service, "Datacenter": datacenter });
+        if call.is_direct || chain.is_default {
+            let target = ChainTarget {
+                service: call.service.clone(),
+                datacenter: datacenter.to_owned(),
+                ..ChainTarget::default()
+            };
             let mut backend = Backend::of_target(&target, home, self.scope, &self.payload);
             backend.instances = self.instances(&call.service, datacenter, "").await?;
             // A resolver, router or splitter overrides what a Kubernetes Service selects.
@@ -166,12 +175,11 @@ impl Trace<'_> {
         let resolve = if call.extra_port.is_none() { chain::resolvers } else { chain::default_resolvers };
         for Resolver { targets, payload } in resolve(&chain, &self.payload) {
             let mut chosen: Option<Backend> = None;
-            let last = targets.last().copied();
-            for id in targets {
-                let mut backend = Backend::of_target(&chain["Targets"][id], home, self.scope, &payload);
-                if let Some(peer) = chain["Targets"][id]["Peer"].as_str().filter(|peer| !peer.is_empty()) {
-                    let check = self.check_peer(&backend.service, peer).await?;
-                    if check.result == crate::checks::Outcome::Failed && last != Some(id) {
+            for (position, target) in targets.iter().enumerate() {
+                let mut backend = Backend::of_target(target, home, self.scope, &payload);
+                if !target.peer.is_empty() {
+                    let check = self.check_peer(&backend.service, &target.peer).await?;
+                    if check.result == crate::checks::Outcome::Failed && position + 1 < targets.len() {
                         continue;
                     }
                     return Err(check.into());

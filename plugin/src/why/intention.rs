@@ -4,21 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_crds::v1alpha1::Decision;
 use lictor_proxy::inbound::dry_run;
+use lictor_proxy_config::Normalization;
 use lictor_proxy_config::intentions::{Fallback, ListedIntention, from_listing};
-use lictor_proxy_config::{InboundSettings, Normalization};
-use lictor_types::intention::{AUDIT_SOURCE, IntentionPermission, WILDCARD, decide};
+use lictor_types::intention::{IntentionPermission, WILDCARD, decide};
+use lictor_types::intention_jwt::JwtRequirement;
 use lictor_types::intention_ports::{self, PortRule};
-use lictor_types::{Action, Intention, intention_jwt};
-use serde_json::{Value, json};
+use lictor_types::intention_rule::{Permission, Rule, is_reserved_name};
+use lictor_types::policy::{Listed, Mesh};
+use lictor_types::{Action, Intention};
+use serde_json::json;
 
 use super::declared_ports::Arrival;
 use super::instances::{Backend, Instance};
 use super::request::Payload;
 use super::route::Call;
 use super::{Step, Trace};
+use crate::Result;
 use crate::checks::{Check, Outcome};
 use crate::output::some_of;
-use crate::{Error, Result};
 
 pub(super) const STEP: &str = "intention";
 const AUDITED: &str = "only audit mode allows the call";
@@ -68,7 +71,7 @@ impl Trace<'_> {
 
         if !is_allowed {
             let has_entry = intentions.iter().any(|intention| {
-                intention.destination.eq_ignore_ascii_case(destination) && intention.source.name != AUDIT_SOURCE
+                intention.destination.eq_ignore_ascii_case(destination) && !is_reserved_name(&intention.source.name)
             });
             let message = message + &Box::pin(self.last_change(backend, deciding)).await;
             return Err(self.denied(message, backend, call.extra_port, has_entry).await?.into());
@@ -86,10 +89,16 @@ impl Trace<'_> {
             return Ok(());
         }
 
-        let sources = || intentions.iter().map(|intention| &intention.source);
-        let mut needs_http = call.extra_port.is_none() && sources().any(|source| !source.permissions.is_empty());
-        let rules = sources().filter_map(|source| source.port_rule()).filter(|rule| !rule.permissions.is_empty());
-        let selectors = Vec::from_iter(rules.flat_map(|rule| rule.ports));
+        let mut needs_http = false;
+        let mut selectors = Vec::new();
+        for intention in intentions {
+            match intention.source.rule() {
+                Rule::Permissions(_) => needs_http |= call.extra_port.is_none(),
+                Rule::Ports { ports, permissions } if !permissions.is_empty() => selectors.extend(ports),
+                _ => {}
+            }
+        }
+
         if !needs_http && !selectors.is_empty() {
             for arrival in self.arrivals(call, backend).await? {
                 needs_http |= arrival.is_among(&selectors) == Some(true)
@@ -216,7 +225,7 @@ impl Trace<'_> {
             }
             Ok(Some(permission)) if permission.action == Action::Allow => {
                 let allowed = format!("{name} allows {request}, by: {}", describe(permission));
-                let (_, jwts) = intention_jwt::split(&permission.http);
+                let Permission { jwts, .. } = permission.into();
                 if jwts.is_empty() {
                     return Ok(Check::ok(STEP, allowed));
                 }
@@ -237,12 +246,10 @@ impl Trace<'_> {
     }
 
     async fn normalization(&self, backend: &Backend) -> Result<Normalization> {
-        const DECODE: &str = "decode the Mesh's settings";
-        let mesh: Option<Value> = self.servers.find("/v1/config/mesh/mesh", &[("dc", &backend.datacenter)]).await?;
-        let http = mesh.map(|mut it| it["HTTP"].take()).filter(Value::is_object).unwrap_or_else(|| json!({}));
-        // No setting of a proxy affects the normalization.
-        let proxy = serde_json::from_value(json!({ "Service": backend.service })).map_err(Error::during(DECODE))?;
-        Ok(InboundSettings::of(&proxy, &serde_json::from_value(http).map_err(Error::during(DECODE))?).normalization)
+        let mesh: Option<Listed<Mesh>> =
+            self.servers.find("/v1/config/mesh/mesh", &[("dc", &backend.datacenter)]).await?;
+
+        Ok(mesh.unwrap_or_default().http.normalization().map(Normalization::from_view).unwrap_or_default())
     }
 
     fn is_default_allow(&self) -> bool {
@@ -251,11 +258,12 @@ impl Trace<'_> {
 }
 
 fn describe(permission: &IntentionPermission) -> String {
-    let (conditions, requirements) = intention_jwt::split(&permission.http);
-    let providers = |it: &intention_jwt::JwtRequirement| {
-        it.providers.iter().map(|provider| provider.name.as_str()).collect::<Vec<_>>().join(" or ")
+    let Permission { conditions, jwts, .. } = permission.into();
+    let providers = |requirement: &JwtRequirement| {
+        requirement.providers.iter().map(|provider| provider.name.as_str()).collect::<Vec<_>>().join(" or ")
     };
-    let jwts: String = requirements.iter().map(|it| format!(" with a JWT of {}", providers(it))).collect();
+    let jwts: String = jwts.iter().map(|requirement| format!(" with a JWT of {}", providers(requirement))).collect();
+
     format!("{} {}{jwts}", verb(permission.action == Action::Allow), json!(conditions))
 }
 

@@ -4,7 +4,7 @@ use http::request::Parts;
 use lictor_client::encode_path;
 use lictor_proxy::inbound::dry_run;
 use lictor_types::intention_jwt::JwtRequirement;
-use serde_json::Value;
+use lictor_types::policy::{JwtProvider, Listed};
 
 use super::Trace;
 use super::instances::Backend;
@@ -25,7 +25,7 @@ impl Trace<'_> {
             let mut entries = Vec::new();
             for provider in &requirement.providers {
                 let path = format!("/v1/config/jwt-provider/{}", encode_path(&provider.name));
-                entries.extend(self.servers.find::<Value>(&path, &[("dc", &backend.datacenter)]).await?);
+                entries.extend(self.servers.find::<Listed<JwtProvider>>(&path, &[("dc", &backend.datacenter)]).await?);
             }
 
             if entries.is_empty() {

@@ -8,7 +8,7 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use lictor_operator::shared::network_policy::{Direction, Endpoint, Isolation};
 use lictor_types::direct_ports::INBOUND_PORT_ONLY;
-use serde_json::Value;
+use lictor_types::policy::{Listed, ProxyDefaults};
 
 use super::instances::Backend;
 use super::observed::Observed;
@@ -96,9 +96,9 @@ impl Trace<'_> {
 
     /// False too if the user's token cannot read `proxy-defaults`.
     async fn is_inbound_port_only(&self) -> bool {
-        let defaults = self.servers.find::<Value>("/v1/config/proxy-defaults/global", &[]).await;
+        let defaults = self.servers.find::<Listed<ProxyDefaults>>("/v1/config/proxy-defaults/global", &[]).await;
 
-        defaults.ok().flatten().is_some_and(|defaults| defaults["Config"][INBOUND_PORT_ONLY] == true)
+        defaults.ok().flatten().is_some_and(|defaults| defaults.config[INBOUND_PORT_ONLY] == true)
     }
 }
 

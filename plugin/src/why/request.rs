@@ -7,8 +7,7 @@ use http::{Method, Request};
 use lictor_proxy::inbound::dry_run;
 use lictor_proxy_config::{HeaderChanges, Match};
 use lictor_route_table::{Filter, PathChange, Rule};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use lictor_types::policy::ServiceRoute;
 
 use super::target::Url;
 use crate::{Error, Result};
@@ -60,11 +59,11 @@ impl Payload {
     }
 
     /// The payload after the route with this definition has rewritten its path, or `None` if the route does not match.
-    pub(super) fn through_route(&self, definition: &Value) -> Option<Self> {
+    pub(super) fn through_route(&self, definition: &ServiceRoute) -> Option<Self> {
         let Self::Http(head) = self else { return Some(self.clone()) };
-        let conditions = Option::<Match>::deserialize(&definition["Match"]["HTTP"]).ok()?.unwrap_or_default();
+        let conditions = Match::from_view(&definition.r#match.http);
         let rest = head.uri.path().get(dry_run::match_route(&conditions, head)?..).unwrap_or_default();
-        let path = match definition["Destination"]["PrefixRewrite"].as_str().unwrap_or_default() {
+        let path = match definition.destination.prefix_rewrite.as_str() {
             "" => return Some(self.clone()),
             "/" if !conditions.path_prefix.is_empty() => format!("/{}", rest.strip_prefix('/').unwrap_or(rest)),
             prefix => format!("{prefix}{rest}"),
@@ -79,7 +78,7 @@ impl Payload {
     pub(super) fn through_rule(&mut self, rule: &Rule) {
         for filter in &rule.filters {
             match (filter, &mut *self) {
-                (Filter::RequestHeaders(changes), _) => self.edit_headers(&json!(changes)),
+                (Filter::RequestHeaders(changes), _) => self.edit_headers(changes.clone()),
                 (Filter::Rewrite(rewrite), Self::Http(head)) => {
                     head.headers
                         .extend(rewrite.hostname.as_ref().and_then(|it| Some((HOST, it.parse::<HeaderValue>().ok()?))));
@@ -102,11 +101,9 @@ impl Payload {
     }
 
     /// Applies the `RequestHeaders` of a route or a split.
-    pub(super) fn edit_headers(&mut self, changes: &Value) {
-        let (Self::Http(head), Ok(HeaderChanges { add, set, remove })) = (self, HeaderChanges::deserialize(changes))
-        else {
-            return;
-        };
+    pub(super) fn edit_headers(&mut self, HeaderChanges { add, set, remove }: HeaderChanges) {
+        let Self::Http(head) = self else { return };
+
         let parsed = |(name, value): (String, String)| name.parse::<HeaderName>().ok().zip(value.parse().ok());
         for name in remove {
             head.headers.remove(name);

@@ -103,7 +103,7 @@ fn check_reserved(name: &str) -> Result<(), ApiError> {
             "the service name {SERVERS:?} is reserved for the servers: give the service another name"
         )));
     }
-    if name.ends_with(TAP_SUFFIX) || name == lictor_types::intention::AUDIT_SOURCE {
+    if name.ends_with(TAP_SUFFIX) || lictor_types::intention_rule::is_reserved_name(name) {
         return Err(ApiError::permission_denied(format!(
             "the service name {name:?} is reserved: give the service a name without a dot"
         )));

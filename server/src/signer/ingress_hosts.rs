@@ -4,17 +4,19 @@ use std::collections::BTreeSet;
 
 use lictor_types::ConfigEntry;
 use lictor_types::intention::WILDCARD;
-use serde_json::Value;
+use lictor_types::policy::IngressGateway;
 
 /// The hosts of the listeners that terminate TLS. A service without hosts gets its names in Consul's DNS.
 pub(super) fn of(entry: &ConfigEntry, datacenter: &str) -> Vec<String> {
-    let is_on = |tls: &Value| tls["Enabled"] == true;
-    let listeners = entry.rows("Listeners").iter().filter(|it| is_on(entry.field("TLS")) || is_on(&it["TLS"]));
+    // A gateway opens no listener for an entry that cannot be decoded.
+    let gateway: IngressGateway = entry.view().unwrap_or_default();
+    let listeners = gateway.listeners.iter().filter(|listener| gateway.tls.enabled || listener.tls.enabled);
+
     let mut names = BTreeSet::new();
-    for service in listeners.filter_map(|it| it["Services"].as_array()).flatten() {
-        let hosts: Vec<&str> = service["Hosts"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    for service in listeners.flat_map(|listener| &listener.services) {
+        let hosts = &service.hosts;
         if hosts.iter().all(|host| *host == WILDCARD) {
-            let name = service["Name"].as_str().unwrap_or_default().to_ascii_lowercase();
+            let name = service.name.to_ascii_lowercase();
             names.extend([format!("{name}.ingress.consul"), format!("{name}.ingress.{datacenter}.consul")]);
         }
         let without_port = hosts.iter().filter(|host| **host != WILDCARD).filter_map(|host| host.split(':').next());

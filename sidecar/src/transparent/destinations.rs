@@ -24,8 +24,8 @@ use lictor_identity::SpiffeId;
 use lictor_proxy::outbound::{Dialer, Dialled, OnDemand, ServiceCall};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_types::gateway::destinations_query;
+use lictor_types::policy::{ServiceDefaults, TerminatingGateway};
 use lictor_types::{Answer, ConfigEntry, ConfigKind, Consistency, Query, Read, ServiceName};
-use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
@@ -128,14 +128,16 @@ impl Destinations {
 
     /// Of destinations with the same address and port, the first by name gets the calls.
     fn apply(&self, defaults: &[ConfigEntry], gateways: &[ConfigEntry]) {
-        let linked = gateways.iter().flat_map(|it| it.rows("Services")).filter_map(|it| it["Name"].as_str());
-        let linked: BTreeSet<String> = linked.map(str::to_ascii_lowercase).collect();
+        // A call to a destination that is missing here would leave directly, so what can be read of an entry applies.
+        let gateways = Vec::from_iter(gateways.iter().map(ConfigEntry::readable::<TerminatingGateway>));
+        let linked =
+            BTreeSet::from_iter(gateways.iter().flat_map(TerminatingGateway::names).map(str::to_ascii_lowercase));
+
         let mut index = Index::default();
-        for entry in defaults.iter().filter(|it| linked.contains(&it.name.to_ascii_lowercase())) {
-            let destination = entry.field("Destination");
-            let port = destination["Port"].as_u64().and_then(|port| u16::try_from(port).ok());
-            let (Some(port), Ok(service)) = (port, entry.name.parse::<ServiceName>()) else { continue };
-            for address in destination["Addresses"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        for entry in defaults.iter().filter(|entry| linked.contains(&entry.name.to_ascii_lowercase())) {
+            let Ok(service) = entry.name.parse::<ServiceName>() else { continue };
+            let destination = entry.readable::<ServiceDefaults>().destination.unwrap_or_default();
+            for (address, port) in destination.endpoints() {
                 let ip = address.parse::<IpAddr>().unwrap_or_else(|_| index.virtual_address(address).into());
                 let dialled = SocketAddr::new(ip, port);
                 let unchanged = self.at(dialled).filter(|it| it.service == service && it.address == address);

@@ -2,6 +2,8 @@
 
 use clap::Args;
 use lictor_client::encode_path;
+use lictor_types::policy::{IngressGateway, IngressListener, IngressService, Listed, Verbatim};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::api::{Api, ApiFlags};
@@ -29,6 +31,13 @@ pub(crate) struct ExposeFlags {
     api: ApiFlags,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Intention {
+    /// Absent if it has L7 permissions.
+    action: Option<String>,
+}
+
 pub(super) async fn run(flags: ExposeFlags) -> Result<Output, Failure> {
     expose(&Api::connect(&flags.api)?, &flags).await
 }
@@ -36,11 +45,14 @@ pub(super) async fn run(flags: ExposeFlags) -> Result<Output, Failure> {
 async fn expose(api: &Api, flags: &ExposeFlags) -> Result<Output, Failure> {
     let ExposeFlags { ingress_gateway: gateway, service, .. } = flags;
     let path = format!("/v1/config/ingress-gateway/{}", encode_path(gateway));
-    let read = api.find::<Value>(&path, &[]).await;
-    let found = read.map_err(Failure::because("Error fetching existing ingress gateway configuration"))?;
-    let mut entry = found.unwrap_or_else(|| json!({ "Kind": "ingress-gateway", "Name": gateway }));
-    let index = entry["ModifyIndex"].as_u64().unwrap_or_default().to_string();
-    add(&mut entry, flags)?;
+    const FAILED: &str = "Error fetching existing ingress gateway configuration";
+    let stored = api.find::<Value>(&path, &[]).await.map_err(Failure::because(FAILED))?;
+    let stored = stored.unwrap_or_else(|| json!({ "Kind": "ingress-gateway", "Name": gateway }));
+    let Listed { header, view: mut entry, .. } =
+        Listed::<Verbatim<IngressGateway>>::deserialize(stored).map_err(Failure::because(FAILED))?;
+
+    let index = header.modify_index.to_string();
+    entry.edit(|entry| add(entry, flags))?;
     let written: bool = api
         .client()
         .put_json("/v1/config", &[("cas", &index)], &entry)
@@ -51,9 +63,9 @@ async fn expose(api: &Api, flags: &ExposeFlags) -> Result<Output, Failure> {
     }
     let pair = [("source", gateway.as_str()), ("destination", service.as_str())];
     const INTENTION: &str = "/v1/connect/intentions/exact";
-    let there = api.find::<Value>(INTENTION, &pair).await;
+    let there = api.find::<Intention>(INTENTION, &pair).await;
     let there = there.map_err(Failure::because("Error looking up existing intention"))?;
-    let is_there = there.is_some_and(|intention| intention["Action"] == "allow");
+    let is_there = there.is_some_and(|intention| intention.action.as_deref() == Some("allow"));
     if !is_there {
         let allowed = api.client().put_json::<_, Value>(INTENTION, &pair, &json!({ "Action": "allow" })).await;
         allowed.map_err(Failure::because("Error upserting intention"))?;
@@ -66,29 +78,31 @@ async fn expose(api: &Api, flags: &ExposeFlags) -> Result<Output, Failure> {
 }
 
 /// Adds the service to the gateway's listener on that port, creating the listener if needed.
-fn add(entry: &mut Value, flags: &ExposeFlags) -> Result<(), Failure> {
-    let mut service = json!({ "Name": flags.service });
-    if !flags.host.is_empty() {
-        service["Hosts"] = json!(flags.host);
-    }
-    if !entry["Listeners"].is_array() {
-        entry["Listeners"] = json!([]);
-    }
-    let Some(listeners) = entry["Listeners"].as_array_mut() else { return Ok(()) };
-    let Some(listener) = listeners.iter_mut().find(|listener| listener["Port"] == flags.port) else {
-        listeners.push(json!({ "Port": flags.port, "Protocol": flags.protocol, "Services": [service] }));
+fn add(gateway: &mut IngressGateway, flags: &ExposeFlags) -> Result<(), Failure> {
+    let service = Verbatim::with(|service: &mut IngressService| {
+        service.name.clone_from(&flags.service);
+        service.hosts.clone_from(&flags.host);
+    });
+
+    let Some(listener) = gateway.listeners.iter_mut().find(|listener| listener.port == flags.port.into()) else {
+        gateway.listeners.push(Verbatim::with(|listener: &mut IngressListener| {
+            listener.port = flags.port.into();
+            listener.protocol.clone_from(&flags.protocol);
+            listener.services.push(service);
+        }));
         return Ok(());
     };
-    if listener["Protocol"] != *flags.protocol {
+    if listener.protocol != flags.protocol {
         return Err(Failure::new(format!(
-            "Listener on port {} already configured with conflicting protocol {}",
-            flags.port, listener["Protocol"]
+            "Listener on port {} already configured with conflicting protocol {:?}",
+            flags.port, listener.protocol
         )));
     }
-    let mut services = listener["Services"].as_array().cloned().unwrap_or_default();
-    services.retain(|other| other["Name"] != *flags.service);
-    services.push(service);
-    listener["Services"] = services.into();
+
+    listener.edit(|listener| {
+        listener.services.retain(|other| other.name != flags.service);
+        listener.services.push(service);
+    });
     Ok(())
 }
 
@@ -109,13 +123,15 @@ mod tests {
 
     #[test]
     fn service_is_added_to_listener_once() {
-        let mut entry = json!({ "Kind": "ingress-gateway", "Name": "edge" });
+        let mut entry = IngressGateway::default();
         for (service, port) in [("web", 8080), ("api", 8080), ("web", 8080), ("db", 9090)] {
             add(&mut entry, &flags(service, port, "tcp")).unwrap();
         }
         let on = |listener: usize| {
-            let services = entry["Listeners"][listener]["Services"].as_array().unwrap();
-            services.iter().map(|it| it["Name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+            let services = entry.listeners[listener].to_value()["Services"].take();
+            Vec::from_iter(
+                services.as_array().unwrap().iter().map(|service| service["Name"].as_str().unwrap().to_owned()),
+            )
         };
         assert_eq!((on(0), on(1)), (vec!["api".into(), "web".into()], vec!["db".into()]));
         let conflict = add(&mut entry, &flags("web", 9090, "http")).unwrap_err().to_string();

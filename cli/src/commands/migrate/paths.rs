@@ -5,22 +5,25 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use lictor_types::policy::{
+    CommonDefaults, HeaderModifiers, RouteDestination, ServiceDefaults, ServiceResolver, ServiceRouter,
+    ServiceSplitter, Verbatim,
+};
+use serde_json::{Value, json};
 
+use super::json::{is_set, view, without_unset};
 use super::plan::{self, Entries, PEER, RESOLVER, ROUTER, SPLITTER};
 use super::side::Side;
 use crate::input::text_field;
 
-/// What a route or a split must do only once.
-const ONCE: [&str; 7] = [
-    "PrefixRewrite",
-    "RequestHeaders",
-    "ResponseHeaders",
-    "NumRetries",
-    "RetryOn",
-    "RetryOnConnectFailure",
-    "RetryOnStatusCodes",
-];
+/// Where a route, a split or a redirect sends calls.
+struct Destination {
+    /// Empty for the entry's own.
+    service: String,
+    subset: String,
+    /// A field of it that must be applied only once.
+    once: Option<&'static str>,
+}
 
 /// A path that cannot cross.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,19 +45,17 @@ pub(super) fn of_chains(entries: &Entries, services: &BTreeSet<&String>) -> Vec<
     for ((kind, name), entry) in entries {
         let destinations = destinations(kind, entry);
         for destination in &destinations {
-            let service =
-                Some(text_field(destination, "Service")).filter(|service| !service.is_empty()).unwrap_or(name);
-            if !services.contains(&service.to_owned()) {
+            let service = if destination.service.is_empty() { name } else { &destination.service };
+            if !services.contains(service) {
                 continue;
             }
 
             let cause = if service != name {
-                lost_on_arrival(entries, kind, service, destination)
+                lost_on_arrival(entries, kind, service, &destination.subset)
             } else if *kind == SPLITTER && destinations.len() > 1 {
                 Some("both sides would draw a split: give one split the weight 100".to_owned())
             } else {
-                let repeated = ONCE.iter().find(|field| is_set(&destination[field]));
-                repeated.map(|field| format!("both sides would apply its {field}: remove that"))
+                destination.once.map(|field| format!("both sides would apply its {field}: remove that"))
             };
             broken.extend(cause.map(|cause| BrokenPath::new(service, format!("{kind} {name}: {cause}"))));
         }
@@ -63,21 +64,60 @@ pub(super) fn of_chains(entries: &Entries, services: &BTreeSet<&String>) -> Vec<
 }
 
 /// Where an entry sends calls within its datacenter.
-fn destinations<'a>(kind: &str, entry: &'a Value) -> Vec<&'a Value> {
-    let rows = |field: &str| entry[field].as_array().into_iter().flatten();
-    let redirect = &entry["Redirect"];
+fn destinations(kind: &str, entry: &Value) -> Vec<Destination> {
+    let destination =
+        |service: &str, subset: &str, once| Destination { service: service.into(), subset: subset.into(), once };
 
     match kind {
-        ROUTER => rows("Routes").map(|route| &route["Destination"]).collect(),
-        SPLITTER => rows("Splits").filter(|split| is_set(&split["Weight"])).collect(),
-        RESOLVER if redirect.is_object() && !is_set(&redirect["Peer"]) => vec![redirect],
+        ROUTER => {
+            let router: ServiceRouter = view(entry);
+            let routes = router.routes.iter().map(|route| &route.destination);
+            routes.map(|route| destination(&route.service, &route.service_subset, applied_once(route))).collect()
+        }
+        SPLITTER => {
+            let splitter: ServiceSplitter = view(entry);
+            let used = splitter.splits.iter().filter(|split| split.weight != 0.0);
+            used.map(|split| {
+                let once = changed_headers(split.request_headers.as_ref(), split.response_headers.as_ref());
+                destination(&split.service, &split.service_subset, once)
+            })
+            .collect()
+        }
+        RESOLVER => {
+            let redirect = view::<ServiceResolver>(entry).redirect.filter(|redirect| redirect.peer.is_empty());
+            Vec::from_iter(redirect.map(|redirect| destination(&redirect.service, &redirect.service_subset, None)))
+        }
         _ => Vec::new(),
     }
 }
 
+/// The first field of `route` that must be applied only once.
+fn applied_once(route: &RouteDestination) -> Option<&'static str> {
+    if !route.prefix_rewrite.is_empty() {
+        return Some("PrefixRewrite");
+    }
+
+    let retries = [
+        (route.num_retries != 0, "NumRetries"),
+        (!route.retry_on.is_empty(), "RetryOn"),
+        (route.retry_on_connect_failure, "RetryOnConnectFailure"),
+        (!route.retry_on_status_codes.is_empty(), "RetryOnStatusCodes"),
+    ];
+    changed_headers(route.request_headers.as_ref(), route.response_headers.as_ref())
+        .or_else(|| retries.into_iter().find(|(is_used, _)| *is_used).map(|(_, field)| field))
+}
+
+fn changed_headers(
+    request: Option<&Verbatim<HeaderModifiers>>,
+    response: Option<&Verbatim<HeaderModifiers>>,
+) -> Option<&'static str> {
+    let fields = [(request, "RequestHeaders"), (response, "ResponseHeaders")];
+
+    fields.into_iter().find(|(changes, _)| is_set(&json!(changes))).map(|(_, field)| field)
+}
+
 /// Why the other side would not deliver a call as an entry of `kind`, which is not of `service`, has decided.
-fn lost_on_arrival(entries: &Entries, kind: &str, service: &str, destination: &Value) -> Option<String> {
-    let subset = text_field(destination, "ServiceSubset");
+fn lost_on_arrival(entries: &Entries, kind: &str, service: &str, subset: &str) -> Option<String> {
     if !subset.is_empty() {
         return Some(format!("the other side would not learn the subset {subset} of {service}: name only the service"));
     }
@@ -107,21 +147,17 @@ pub(super) fn of_differences(consul: &Entries, lictor: &Entries, services: &BTre
 
 /// What decides where an entry sends calls.
 fn settings(entry: Option<&Value>) -> Value {
-    let fields = ["Routes", "Splits", "Subsets", "DefaultSubset", "Redirect", "Failover"];
     let entry = entry.unwrap_or(&Value::Null);
+    let ServiceResolver { subsets, default_subset, redirect, failover, .. } = view(entry);
 
-    without_unset(&fields.into_iter().map(|field| (field, entry[field].clone())).collect())
-}
-
-fn without_unset(value: &Value) -> Value {
-    match value {
-        Value::Array(items) => items.iter().map(without_unset).collect(),
-        Value::Object(fields) => {
-            let set = fields.iter().filter(|(_, field)| is_set(field) && *field != "0s");
-            set.map(|(name, field)| (name, without_unset(field))).collect()
-        }
-        value => value.clone(),
-    }
+    without_unset(&json!({
+        "routes": view::<ServiceRouter>(entry).routes,
+        "splits": view::<ServiceSplitter>(entry).splits,
+        "subsets": subsets,
+        "default_subset": default_subset,
+        "redirect": redirect,
+        "failover": failover,
+    }))
 }
 
 /// The calls that use no resolver, or that involve a third cluster.
@@ -153,7 +189,7 @@ pub(super) fn outside_chains(consul: &Side, lictor: &Side) -> Vec<BrokenPath> {
 
     for ((_, name), defaults) in &consul.entries {
         broken.extend(dialed_directly(name, defaults));
-        if defaults["Destination"].is_object() {
+        if view::<ServiceDefaults>(defaults).destination.is_some() {
             let cause =
                 format!("the destination {name} cannot be exported: link it to a terminating gateway of Lictor too");
             broken.push(BrokenPath::new(name, cause));
@@ -175,29 +211,15 @@ pub(super) fn outside_chains(consul: &Side, lictor: &Side) -> Vec<BrokenPath> {
 
 /// `settings` are a proxy's, or defaults.
 fn dialed_directly(name: &str, settings: &Value) -> Option<BrokenPath> {
-    if settings["TransparentProxy"]["DialedDirectly"] != true {
+    if !view::<CommonDefaults>(settings).transparent_proxy.dialed_directly {
         return None;
     }
 
     Some(BrokenPath::new(name, format!("{name} has DialedDirectly, and no call to an instance's address crosses")))
 }
 
-/// Consul returns some fields with their zero value.
-fn is_set(field: &Value) -> bool {
-    match field {
-        Value::Null => false,
-        Value::Bool(is_on) => *is_on,
-        Value::Number(number) => number.as_f64() != Some(0.0),
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(fields) => fields.values().any(is_set),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

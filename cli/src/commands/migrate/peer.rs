@@ -7,8 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use lictor_types::policy::{ServiceResolver, SourceList};
 use serde_json::{Value, json};
 
+use super::json::{is_same, view};
 use super::plan::{self, EXPORTS, Entries, KINDS, PEER, RESOLVER};
 use super::side::{CONSUL, Side};
 use super::{paths, resource};
@@ -191,7 +193,7 @@ impl<'a> Plan<'a> {
         for key in BTreeSet::from_iter(side.entries.keys().chain(desired.keys())) {
             let namespace = sides.iter().find_map(|it| it.services.get(&key.1).filter(|it| !it.is_empty()));
             match (side.entries.get(key), desired.get(key), namespace) {
-                (stored, desired, _) if plan::is_same(stored, desired) => {}
+                (stored, desired, _) if is_same(stored, desired) => {}
                 (Some(stored), desired, _) if resource::is_managed(stored) => {
                     let shared = sides[0].entries.get(key).filter(|it| resource::is_managed(it));
                     self.commands.insert(resource::change(shared.unwrap_or(stored), desired));
@@ -206,7 +208,8 @@ impl<'a> Plan<'a> {
         }
         self.changes.sort_by_key(|change| {
             // A redirect may name a subset of another resolver.
-            let is_redirect = change.desired.as_ref().is_some_and(|it| it["Redirect"].is_object());
+            let is_redirect =
+                change.desired.as_ref().is_some_and(|entry| view::<ServiceResolver>(entry).redirect.is_some());
             (KINDS.iter().position(|kind| *kind == change.key.0), is_redirect)
         });
     }
@@ -246,8 +249,8 @@ async fn obstacles(consul: &Side, lictor: &Side) -> Result<BTreeSet<String>, Fai
         problems.insert("Both have the same trust domain: check that the addresses are of two clusters".to_owned());
     }
     // An intention for all services replaces the default, and Lictor gets a copy.
-    let wildcard = consul.entries.get(&(plan::INTENTIONS, "*".into())).and_then(|it| it["Sources"].as_array());
-    if defaults.len() > 1 && !wildcard.is_some_and(|sources| sources.iter().any(|it| it["Name"] == "*")) {
+    let wildcard = consul.entries.get(&(plan::INTENTIONS, "*".into())).map(view::<SourceList>).unwrap_or_default();
+    if defaults.len() > 1 && wildcard.sources.iter().all(|source| source.name != "*") {
         let setting = "default_intention_policy, or spec.acl.defaultIntention";
         problems.insert(format!("One side allows calls by default, and the other denies them: set {setting}"));
     }

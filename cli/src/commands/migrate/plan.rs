@@ -5,8 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lictor_types::intention::AUDIT_SOURCE;
+use lictor_types::intention::WILDCARD;
+use lictor_types::intention_rule::is_reserved_name;
+use lictor_types::policy::{Consumer, Export, ExportedServices, ResolverTarget, ServiceResolver, SourceList, Verbatim};
 use serde_json::{Value, json};
+
+use super::json::{edit, has_no_setting, view};
 
 pub(super) const PEER: &str = "migration";
 pub(super) const INTENTIONS: &str = "service-intentions";
@@ -21,22 +25,6 @@ pub(super) const KINDS: [&str; 8] =
 /// By kind and name.
 pub(super) type Entries = BTreeMap<(&'static str, String), Value>;
 
-/// Removes what the servers compute, and reject in a write.
-pub(super) fn writable(mut entry: Value) -> Value {
-    let remove = |object: &mut Value| {
-        let is_computed = |key: &str| {
-            key.starts_with("Legacy") || ["CreateIndex", "ModifyIndex", "Hash", "Precedence", "Type"].contains(&key)
-        };
-        object
-            .as_object_mut()
-            .into_iter()
-            .for_each(|fields| fields.retain(|key, value| !is_computed(key) && !value.is_null()));
-    };
-    remove(&mut entry);
-    entry.get_mut("Sources").and_then(Value::as_array_mut).into_iter().flatten().for_each(remove);
-    entry
-}
-
 /// `entries` with the peer added. The peer's part is derived again, so a second run follows edits since the first.
 pub(super) fn connected(entries: &Entries, services: &BTreeSet<&String>, problems: &mut BTreeSet<String>) -> Entries {
     let mut entries = disconnected(entries);
@@ -45,11 +33,11 @@ pub(super) fn connected(entries: &Entries, services: &BTreeSet<&String>, problem
     }
     for ((kind, name), entry) in &mut entries {
         match *kind {
-            INTENTIONS => repeat_sources(list(entry, "Sources")),
-            EXPORTS => list(entry, "Services").push(json!({"Name": "*", "Consumers": [{"Peer": PEER}]})),
+            INTENTIONS => edit(entry, repeat_sources),
+            EXPORTS => edit(entry, export_all),
             // A redirect fails over where it leads.
-            RESOLVER if services.contains(name) && entry["Redirect"].is_null() => {
-                problems.extend(fail_over(entry).err().map(|why| format!("{RESOLVER} {name}: {why}")));
+            RESOLVER if services.contains(name) && view::<ServiceResolver>(entry).redirect.is_none() => {
+                problems.extend(edit(entry, fail_over).err().map(|why| format!("{RESOLVER} {name}: {why}")));
             }
             _ => {}
         }
@@ -57,24 +45,34 @@ pub(super) fn connected(entries: &Entries, services: &BTreeSet<&String>, problem
     entries
 }
 
-fn repeat_sources(sources: &mut Vec<Value>) {
-    let is_unset = |field: &Value| field.as_str().is_none_or(str::is_empty);
-    for mut source in sources.clone() {
-        if is_unset(&source["Peer"]) && is_unset(&source["SamenessGroup"]) && source["Name"] != AUDIT_SOURCE {
-            source["Peer"] = PEER.into();
-            sources.push(source);
+fn repeat_sources(list: &mut SourceList) {
+    for mut source in list.sources.clone() {
+        if source.is_local() && !is_reserved_name(&source.name) {
+            source.edit(|source| source.peer = PEER.into());
+            list.sources.push(source);
         }
     }
 }
 
-fn fail_over(resolver: &mut Value) -> Result<(), &'static str> {
-    list(&mut resolver["Failover"]["*"], "Targets");
-    for failover in resolver["Failover"].as_object_mut().into_iter().flat_map(|it| it.values_mut()) {
-        if ["Service", "ServiceSubset", "Datacenters"].iter().any(|field| !failover[field].is_null()) {
+fn export_all(exports: &mut ExportedServices) {
+    exports.services.push(Verbatim::with(|export: &mut Export| {
+        export.name = WILDCARD.into();
+        export.consumers.push(Verbatim::with(|consumer: &mut Consumer| consumer.peer = PEER.into()));
+    }));
+}
+
+fn fail_over(resolver: &mut ServiceResolver) -> Result<(), &'static str> {
+    let failovers = resolver.failover.get_or_insert_default();
+    failovers.entry(WILDCARD.into()).or_default();
+
+    for failover in failovers.values_mut() {
+        if !failover.service.is_empty() || !failover.service_subset.is_empty() || !failover.datacenters.is_empty() {
             return Err("its failover cannot also name a peer; write it with Targets");
         }
+
         // The same service comes before any substitute.
-        list(failover, "Targets").insert(0, json!({"Peer": PEER}));
+        let peer = Verbatim::with(|target: &mut ResolverTarget| target.peer = PEER.into());
+        failover.edit(|failover| failover.targets.insert(0, peer));
     }
     Ok(())
 }
@@ -84,13 +82,9 @@ pub(super) fn disconnected(entries: &Entries) -> Entries {
     let mut entries = entries.clone();
     entries.retain(|(kind, _), entry| {
         let is_emptied = match *kind {
-            INTENTIONS => remove_peer(entry, "Sources"),
-            EXPORTS => {
-                let services = list(entry, "Services");
-                services.retain_mut(|service| !remove_peer(service, "Consumers"));
-                services.is_empty()
-            }
-            RESOLVER => remove_failover(entry),
+            INTENTIONS => edit(entry, |list: &mut SourceList| remove(&mut list.sources, |source| source.peer == PEER)),
+            EXPORTS => edit(entry, remove_exports),
+            RESOLVER => edit(entry, remove_failover) && has_no_setting(entry),
             _ => false,
         };
         !is_emptied
@@ -98,46 +92,29 @@ pub(super) fn disconnected(entries: &Entries) -> Entries {
     entries
 }
 
-/// Returns whether that leaves the resolver without a setting.
-fn remove_failover(resolver: &mut Value) -> bool {
-    let Some(fields) = resolver.as_object_mut() else { return false };
-    let Some(Value::Object(failovers)) = fields.get_mut("Failover") else { return false };
-    failovers.retain(|_, failover| !remove_peer(failover, "Targets"));
-    if failovers.is_empty() {
-        fields.remove("Failover");
-    }
-    fields.iter().all(|(key, value)| ["Kind", "Name", "Meta"].contains(&key.as_str()) || value == "0s")
+/// Returns whether that leaves no export.
+fn remove_exports(exports: &mut ExportedServices) -> bool {
+    let remove_peer = |export: &mut Export| remove(&mut export.consumers, |consumer| consumer.peer == PEER);
+
+    exports.services.retain_mut(|export| !export.edit(remove_peer));
+    exports.services.is_empty()
 }
 
-/// Returns whether the list had only the peer.
-fn remove_peer(object: &mut Value, field: &str) -> bool {
-    let Some(items) = object.get_mut(field).and_then(Value::as_array_mut).filter(|it| !it.is_empty()) else {
-        return false;
-    };
-    items.retain(|item| item["Peer"] != PEER);
-    items.is_empty()
+/// Returns whether that removes the last failover.
+fn remove_failover(resolver: &mut ServiceResolver) -> bool {
+    let Some(failovers) = &mut resolver.failover else { return false };
+
+    failovers
+        .retain(|_, failover| !failover.edit(|failover| remove(&mut failover.targets, |target| target.peer == PEER)));
+    resolver.failover.take_if(|failovers| failovers.is_empty()).is_some()
 }
 
-/// Creates the list if it is missing.
-fn list<'a>(object: &'a mut Value, field: &str) -> &'a mut Vec<Value> {
-    if !object[field].is_array() {
-        object[field] = json!([]);
-    }
-    let Value::Array(items) = &mut object[field] else { unreachable!("it is a list by now") };
-    items
-}
+/// Removes the peer's items, and returns whether the list had only those.
+fn remove<T>(items: &mut Vec<T>, is_of_peer: impl Fn(&T) -> bool) -> bool {
+    let had_items = !items.is_empty();
 
-/// Whether writing one entry over the other would change no setting. The servers sort the sources of intentions.
-pub(super) fn is_same(one: Option<&Value>, other: Option<&Value>) -> bool {
-    let settings = |entry: &Value| {
-        let mut entry = entry.clone();
-        entry.sort_all_objects();
-        list(&mut entry, "Sources").sort_by_cached_key(Value::to_string);
-        entry["Meta"].take();
-        entry.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| value != "0s"));
-        entry
-    };
-    one.map(settings) == other.map(settings)
+    items.retain(|item| !is_of_peer(item));
+    had_items && items.is_empty()
 }
 
 #[cfg(test)]

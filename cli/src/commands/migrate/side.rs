@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_client::{Client, ClientError, encode_id};
+use lictor_types::policy::ServiceDefaults;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::plan::{Entries, KINDS, PEER, writable};
+use super::json::{self, view, writable};
+use super::plan::{Entries, KINDS, PEER};
 use crate::input::text_field;
 use crate::output::Failure;
 
@@ -45,8 +47,11 @@ impl Side {
         }
         for kind in KINDS {
             for entry in side.get::<Option<Vec<Value>>>(&format!("/v1/config/{kind}"), &[]).await?.unwrap_or_default() {
-                let key = (kind, text_field(&entry, "Name").to_owned());
-                side.indexes.insert(key.clone(), entry["ModifyIndex"].to_string());
+                let failed = Failure::because(format!("Error decoding a {kind} entry of {name}"));
+                let header = json::check(kind, &entry).map_err(failed)?;
+
+                let key = (kind, header.name);
+                side.indexes.insert(key.clone(), header.modify_index.to_string());
                 side.entries.insert(key, writable(entry));
             }
         }
@@ -90,7 +95,9 @@ impl Side {
                 let service = text_field(&link["Service"], "Name");
                 let defaults = self.entries.get(&("service-defaults", service.to_owned()));
                 // A destination is an address, which no peer can import.
-                if service != "*" && !defaults.is_some_and(|defaults| defaults["Destination"].is_object()) {
+                if service != "*"
+                    && defaults.is_none_or(|defaults| view::<ServiceDefaults>(defaults).destination.is_none())
+                {
                     services.entry(service.to_owned()).or_default();
                 }
             }

@@ -2,8 +2,9 @@
 
 use clap::Args;
 use lictor_filter::{Fields, Filter};
+use lictor_types::policy::{Consumer, Export, ExportedServices, Listed, Verbatim};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::api::{Api, ApiFlags};
 use crate::commands::service_names::ServiceNames;
@@ -91,12 +92,12 @@ async fn export_by(api: &Api, flags: &ExportFlags) -> Result<Output, Failure> {
     let warnings = unknown_peers(api, peers).await;
 
     let failed = Failure::because("Error reading config entry exported-services/default");
-    let found: Option<Value> = api.find(ENTRY, &[]).await.map_err(failed)?;
-    let index = found.as_ref().and_then(|entry| entry["ModifyIndex"].as_u64()).unwrap_or_default().to_string();
-    let mut services = found.as_ref().and_then(|entry| entry["Services"].as_array()).cloned().unwrap_or_default();
+    let stored = api.find::<Listed<ExportedServices>>(ENTRY, &[]).await.map_err(failed)?;
+    let Listed { header, view: ExportedServices { mut services, .. }, .. } = stored.unwrap_or_default();
     add(&mut services, name, peers);
-    let meta = found.as_ref().map(|entry| entry["Meta"].clone()).unwrap_or_default();
-    let entry = json!({"Kind": "exported-services", "Name": "default", "Services": services, "Meta": meta});
+
+    let index = header.modify_index.to_string();
+    let entry = json!({"Kind": "exported-services", "Name": "default", "Services": services, "Meta": header.meta});
     let written: bool = api
         .client()
         .put_json("/v1/config", &[("cas", &index)], &entry)
@@ -121,17 +122,19 @@ async fn unknown_peers(api: &Api, peers: &[String]) -> Vec<String> {
 }
 
 /// Adds the service and its peers, skipping those already present.
-fn add(services: &mut Vec<Value>, name: &str, peers: &[String]) {
-    let position = services.iter().position(|service| service["Name"] == name).unwrap_or_else(|| {
-        services.push(json!({"Name": name, "Consumers": []}));
+fn add(services: &mut Vec<Verbatim<Export>>, name: &str, peers: &[String]) {
+    let position = services.iter().position(|export| export.name == name).unwrap_or_else(|| {
+        services.push(Verbatim::with(|export: &mut Export| export.name = name.to_owned()));
         services.len() - 1
     });
-    let Some(consumers) = services[position]["Consumers"].as_array_mut() else { return };
-    for peer in peers {
-        if !consumers.iter().any(|consumer| consumer["Peer"] == peer.as_str()) {
-            consumers.push(json!({"Peer": peer}));
+
+    services[position].edit(|export| {
+        for peer in peers {
+            if export.consumers.iter().all(|consumer| consumer.peer != *peer) {
+                export.consumers.push(Verbatim::with(|consumer: &mut Consumer| consumer.peer.clone_from(peer)));
+            }
         }
-    }
+    });
 }
 
 async fn list_of(api: &Api, flags: &ListFlags) -> Result<Output, Failure> {
@@ -154,6 +157,8 @@ async fn list_of(api: &Api, flags: &ListFlags) -> Result<Output, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
     use crate::commands::fake::Fake;
 

@@ -25,7 +25,7 @@ use lictor_identity::loopback::LoopbackMaterial;
 use lictor_runtime::Rng;
 use lictor_server::boot::ServerDeps;
 use lictor_sidecar::{PodSettings, Sidecar, SidecarSettings, UpstreamSpec};
-use lictor_types::intention::AUDIT_SOURCE;
+use lictor_types::{Action, SourceIntention};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -171,11 +171,13 @@ async fn configure(api: &Client) -> Result<(), ClientError> {
         }
         if *name != UNAUTHORIZED {
             for destination in *calls {
-                create_intention(api, name, destination, "allow").await?;
+                create_intention(api, name, destination, Action::Allow).await?;
             }
         }
     }
-    create_intention(api, AUDIT_SOURCE, AUDITED, "deny").await.map(drop)
+
+    let SourceIntention { name, action, .. } = SourceIntention::audit_mode();
+    create_intention(api, &name, AUDITED, action).await.map(drop)
 }
 
 /// The address and the name of each service that a workload calls.

@@ -3,51 +3,45 @@
 use lictor_types::config_entry::{ConfigEntry, DEFAULT_PROTOCOL};
 use lictor_types::gateway::GatewayService;
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::proxy_config::{PROTOCOL, REQUIRES_TLS};
+use lictor_types::policy::{GatewayTls, IngressGateway};
 use lictor_types::service::Upstream;
-use serde_json::{Map, Value, json};
-
-/// The config key that marks an upstream whose listener requires TLS.
-const TLS: &str = "TLS";
-const LIMITS: [&str; 3] = ["MaxConnections", "MaxPendingRequests", "MaxConcurrentRequests"];
-/// Service settings copied unchanged from the entry.
-const PASSED_ON: [&str; 3] = ["Hosts", "RequestHeaders", "ResponseHeaders"];
 
 /// One upstream per service and listener port. `entry` lists the services, except those matched by a wildcard.
+///
+/// An entry that cannot be decoded has none.
 pub fn upstreams(entry: &ConfigEntry, services: &[GatewayService]) -> Vec<Upstream> {
-    services.iter().filter_map(|service| upstream(entry, service)).collect()
+    let gateway: IngressGateway = entry.view().unwrap_or_default();
+
+    services.iter().filter_map(|service| upstream(&gateway, service)).collect()
 }
 
-fn upstream(entry: &ConfigEntry, service: &GatewayService) -> Option<Upstream> {
-    let listener = entry.rows("Listeners").iter().find(|it| it["Port"] == service.port)?;
-    let services = listener["Services"].as_array()?;
-    let named =
-        |name: &str| services.iter().find(|it| it["Name"].as_str().is_some_and(|it| it.eq_ignore_ascii_case(name)));
+fn upstream(gateway: &IngressGateway, service: &GatewayService) -> Option<Upstream> {
+    let listener = gateway.listeners.iter().find(|listener| listener.port == service.port.into())?;
+    let named = |name: &str| listener.services.iter().find(|listed| listed.name.eq_ignore_ascii_case(name));
     let listed = named(&service.service).or_else(|| named(WILDCARD))?;
-    let nearest = |name: &str| {
-        let listed = [&listed[name], &entry.field("Defaults")[name]];
-        listed.into_iter().find(|it| !it.is_null() && **it != 0).cloned()
-    };
-    let limits: Map<_, _> = LIMITS.into_iter().filter_map(|name| Some((name.into(), nearest(name)?))).collect();
-    let protocol = listener["Protocol"].as_str().filter(|it| !it.is_empty()).unwrap_or(DEFAULT_PROTOCOL);
-    let mut config = Map::from_iter([("protocol".into(), json!(protocol))]);
-    config.extend(Some(("limits".into(), limits.into())).filter(|(_, limits): &(_, Value)| *limits != json!({})));
-    config.extend(nearest("PassiveHealthCheck").map(|it| ("passive_health_check".into(), it)));
-    config
-        .extend(PASSED_ON.map(|name| (name.into(), listed[name].clone())).into_iter().filter(|(_, it)| !it.is_null()));
-    let is_on = |tls: &Value| tls["Enabled"] == true || tls["SDS"].is_object();
-    if [entry.field(TLS), &listener[TLS], &listed[TLS]].into_iter().any(is_on) {
-        config.insert(TLS.into(), true.into());
+
+    let mut config = listed.upstream_config(&gateway.defaults);
+    let protocol = if listener.protocol.is_empty() { DEFAULT_PROTOCOL } else { &listener.protocol };
+    config.insert(PROTOCOL.into(), protocol.into());
+
+    let is_on = |tls: &GatewayTls| tls.enabled || tls.sds.is_some();
+    if is_on(&gateway.tls) || is_on(&listener.tls) || listed.tls.sds.is_some() {
+        config.insert(REQUIRES_TLS.into(), true.into());
     }
+
     Some(Upstream { local_bind_port: service.port, config: config.into(), ..Upstream::new(service.service.clone()) })
 }
 
 /// Whether the listener requires TLS, which only the built-in gateway supports.
 pub(super) fn wants_tls(upstream: &Upstream) -> bool {
-    upstream.config.get(TLS).is_some()
+    upstream.config.get(REQUIRES_TLS).is_some()
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::proxy::testing::edge;
 

@@ -9,6 +9,7 @@ use lictor_types::config_entry::ConfigKind;
 use lictor_types::discovery_chain::ChainTarget;
 use lictor_types::gateway::KIND_MESH_GATEWAY;
 use lictor_types::json::Opaque;
+use lictor_types::policy::ServiceResolver;
 use lictor_types::query::ServiceQuery;
 use lictor_types::{Answer, CheckServiceNode, CheckStatus, Query, Selection, ServiceName};
 
@@ -106,10 +107,10 @@ impl ProxyState {
             return all;
         };
         for resolver in resolvers {
-            let subsets = resolver.field("Subsets").as_object().into_iter().flatten();
-            all.extend(subsets.filter_map(|(subset, definition)| {
-                let definition = definition.as_object().cloned().unwrap_or_default().into();
-                Some((format!("{subset}.{}", resolver.name), resolver.name.parse().ok()?, definition))
+            // Without its subsets the gateway forwards no call to them.
+            let view: ServiceResolver = resolver.view().unwrap_or_default();
+            all.extend(view.each_subset().filter_map(|(subset, definition)| {
+                Some((format!("{subset}.{}", resolver.name), resolver.name.parse().ok()?, definition.json().clone()))
             }));
         }
         all

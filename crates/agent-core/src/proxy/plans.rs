@@ -20,7 +20,7 @@ use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
 use lictor_peering::mesh::PeerTarget;
 use lictor_proxy_config::guards::{GuardedPlan, Guards, Traffic, has_short_client_cert};
-use lictor_proxy_config::{InboundPlan, Normalization, UpstreamPlan};
+use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::discovery_chain::ChainAnswer;
 use lictor_types::query::ServiceQuery;
@@ -95,13 +95,13 @@ impl PlanWatcher {
         specs.remove(&Subscription::Leaf);
         specs.insert(Subscription::Mesh, of_mesh_entry(&self.datacenter));
         let mut changed = |state: &ProxyState| {
-            let (Some(proxy), Some(mesh_http)) = (state.completed(), state.mesh_section("HTTP")) else { return };
+            let (Some(proxy), Some(mesh)) = (state.completed(), state.mesh()) else { return };
             match state.intentions(&proxy, &Subscription::Intentions) {
                 Ok(Some(intentions)) => {
-                    let plan = InboundPlan::of(&proxy, &mesh_http, intentions, self.default_allow);
+                    let plan = InboundPlan::of(&proxy, mesh.http.json(), intentions, self.default_allow);
                     let mut plan = GuardedPlan::new(plan, Guards::of(&proxy));
                     plan.has_short_client_cert = has_short_client_cert(&proxy);
-                    plan.retains_unchecked_paths = !Normalization::is_set(&mesh_http);
+                    plan.retains_unchecked_paths = mesh.http.normalization().is_none();
                     publish(plan);
                 }
                 Ok(None) => {}

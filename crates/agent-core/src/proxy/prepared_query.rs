@@ -7,6 +7,7 @@ use lictor_proxy_config::UpstreamSnapshot;
 use lictor_types::config_entry::DEFAULT_PROTOCOL;
 use lictor_types::discovery_chain::{ChainNode, ChainResolver, ChainStep, ChainTarget, CompiledChain, DEFAULT};
 use lictor_types::json::{Opaque, OpaqueList};
+use lictor_types::policy::proxy_config::PROTOCOL;
 use lictor_types::prepared_query::{PreparedQueryExecute, PreparedQueryFound};
 use lictor_types::service::Upstream;
 use lictor_types::{Query, ServiceName};
@@ -67,7 +68,7 @@ pub(super) fn snapshot(
         failover_policy: None,
         prioritize_by_locality: None,
     });
-    let protocol = Some(upstream.config.text("protocol").to_lowercase()).filter(|it| !it.is_empty());
+    let protocol = Some(upstream.config.text(PROTOCOL).to_lowercase()).filter(|it| !it.is_empty());
     let chain = CompiledChain {
         // The prefix avoids a clash with a service of the same name.
         service: format!("prepared_query_{name}"),

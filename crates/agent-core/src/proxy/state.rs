@@ -12,12 +12,13 @@ use lictor_types::gateway::{
     GatewayService, KIND_INGRESS_GATEWAY, KIND_MESH_GATEWAY, KIND_TERMINATING_GATEWAY, is_gateway,
 };
 use lictor_types::json::Opaque;
+use lictor_types::policy::proxy_config::{CONNECT_TIMEOUT_MS, PROTOCOL};
+use lictor_types::policy::{Mesh, MeshGateway, Subset, View};
 use lictor_types::query::IntentionMatch;
 use lictor_types::service::{KIND_CONNECT_PROXY, Upstream};
 use lictor_types::{
     Answer, ApiError, CaRoots, CheckServiceNode, Intention, NodeName, NodeService, Query, Read, ServiceName,
 };
-use serde_json::Value;
 
 use super::mesh_gateway::about_mesh;
 use super::plans::subset_query;
@@ -88,13 +89,13 @@ fn chain_of(upstream: &Upstream, here: &str) -> Option<WatchSpec> {
     if upstream.is_query() {
         return Some(prepared_query::spec(upstream, here));
     }
-    let timeout = upstream.config.get("connect_timeout_ms").and_then(serde_json::Value::as_f64).unwrap_or_default();
+    let timeout = upstream.config.get(CONNECT_TIMEOUT_MS).and_then(serde_json::Value::as_f64).unwrap_or_default();
     let query = Query::DiscoveryChain(ChainQuery {
         service: upstream.destination_name.parse().ok()?,
         datacenter: if upstream.datacenter.is_empty() { here } else { &upstream.datacenter }.to_owned(),
-        protocol: upstream.config.text("protocol").to_lowercase(),
+        protocol: upstream.config.text(PROTOCOL).to_lowercase(),
         connect_timeout_nanos: timeout as u64 * 1_000_000,
-        mesh_gateway: upstream.mesh_gateway.text("Mode").to_owned(),
+        mesh_gateway: MeshGateway::mode_in(&upstream.mesh_gateway),
     });
     Some(WatchSpec::Read { datacenter: here.to_owned(), query })
 }
@@ -107,8 +108,9 @@ fn instances_of(target: &ChainTarget) -> Option<WatchSpec> {
 
 /// The query for the mesh instances in a service subset.
 pub(super) fn connected(service: ServiceName, subset: &Opaque, datacenter: &str) -> WatchSpec {
-    let passing = subset.get("OnlyPassing").is_some_and(|it| *it == true);
-    WatchSpec::Read { datacenter: datacenter.to_owned(), query: subset_query(service, subset.text("Filter"), passing) }
+    let Subset { filter, only_passing, .. } = Subset::from_opaque(subset).unwrap_or_default();
+
+    WatchSpec::Read { datacenter: datacenter.to_owned(), query: subset_query(service, &filter, only_passing) }
 }
 
 impl ProxyState {
@@ -152,17 +154,12 @@ impl ProxyState {
         }
     }
 
-    /// What the config entry `mesh` has under `name`, if anything; none while that is not known.
-    pub(super) fn of_mesh(&self, name: &str) -> Option<&Value> {
+    /// The config entry `mesh`, or its defaults; `None` while that is not known.
+    pub(super) fn mesh(&self) -> Option<Mesh> {
         match &self.reads.get(&Subscription::Mesh)?.answer {
-            Answer::ConfigEntry(Some(mesh)) => Some(mesh.field(name)),
-            _ => Some(&Value::Null),
+            Answer::ConfigEntry(Some(mesh)) => Some(mesh.view().unwrap_or_else(|_| Mesh::closed())),
+            _ => Some(Mesh::default()),
         }
-    }
-
-    /// A section of the `mesh` config entry, empty if it has none; `None` while that is not known.
-    pub(super) fn mesh_section(&self, name: &str) -> Option<Opaque> {
-        self.of_mesh(name).map(|it| it.as_object().cloned().unwrap_or_default().into())
     }
 
     /// The intentions for `proxy`'s service, from the subscription `topic`. Gateways have none of their own.
@@ -330,11 +327,8 @@ impl ProxyState {
             return Ok(None);
         };
         let Some(intentions) = self.intentions(proxy, &of(Subscription::Intentions))? else { return Ok(None) };
-        let (Some(mesh_destinations_only), Some(mesh_http), Some(mesh_tls)) =
-            (self.mesh_destinations_only(), self.mesh_section("HTTP"), self.mesh_section("TLS"))
-        else {
-            return Ok(None);
-        };
+        let Some(mesh) = self.mesh() else { return Ok(None) };
+
         Ok(Some(ProxySnapshot {
             proxy: proxy.clone(),
             datacenter: here.to_owned(),
@@ -351,9 +345,9 @@ impl ProxyState {
             passed_on: Vec::new(),
             checks: Vec::new(),
             agent: String::new(),
-            mesh_destinations_only,
-            mesh_http,
-            mesh_tls,
+            mesh_destinations_only: mesh.transparent_proxy.mesh_destinations_only,
+            mesh_http: mesh.http.json().clone(),
+            mesh_tls: mesh.tls.json().clone(),
         }))
     }
 

@@ -2,6 +2,7 @@
 //! is redirected to the proxy.
 
 use lictor_types::intention::{WILDCARD, decide};
+use lictor_types::policy::proxy_config::PROTOCOL;
 use lictor_types::query::IntentionMatch;
 use lictor_types::service::Upstream;
 use lictor_types::{Action, Answer, Intention, NodeService, Query};
@@ -41,9 +42,7 @@ impl ProxyState {
         let own = proxy.proxy.destination_service_name.as_str();
         let may_call = move |service: &str| match decide(intentions, own, service) {
             // An L7 intention may allow some requests, and one with ports some calls.
-            Some(Intention { source, .. }) => {
-                source.action_of_all() != Some(Action::Deny) || source.port_rule().is_some()
-            }
+            Some(Intention { source, .. }) => source.rule().action() != Some(Action::Deny),
             None => default_allow,
         };
         let is_named = move |service: &str| {
@@ -73,7 +72,7 @@ impl ProxyState {
 
     /// The mesh's `MeshDestinationsOnly` setting, or `None` while unknown.
     pub(super) fn mesh_destinations_only(&self) -> Option<bool> {
-        Some(self.of_mesh("TransparentProxy")?["MeshDestinationsOnly"] == true)
+        Some(self.mesh()?.transparent_proxy.mesh_destinations_only)
     }
 }
 
@@ -84,7 +83,7 @@ fn configured(proxy: &NodeService, service: &str) -> Upstream {
     let mut upstream = Upstream { destination_name: service.into(), datacenter: String::new(), ..configured.clone() };
     if configured.destination_name == WILDCARD {
         // The service's own protocol overrides the global default.
-        upstream.config.remove("protocol");
+        upstream.config.remove(PROTOCOL);
     }
     upstream
 }

@@ -5,6 +5,7 @@ use axum::response::Response;
 use lictor_config::decode::{self, Names};
 use lictor_identity::SpiffeId;
 use lictor_types::intention::{Action, decide};
+use lictor_types::intention_rule::Rule;
 use lictor_types::query::IntentionMatch;
 use lictor_types::{Answer, ApiError, Intention, Query, Requirement, Resource, intention_ports};
 use serde::{Deserialize, Serialize};
@@ -62,14 +63,12 @@ pub(crate) async fn authorize(ctx: ReadContext, body: JsonBody) -> HandlerResult
 
 fn reason(intention: &Intention) -> String {
     let source = &intention.source;
-    let (layer, says) = match source.action_of_all() {
-        Some(Action::Allow) => ("L4", "Action: ALLOW".to_owned()),
-        Some(Action::Deny) => match source.port_rule() {
-            // The request names no port.
-            Some(rule) => ("L4", format!("Ports: {}", intention_ports::describe(&rule.ports))),
-            None => ("L4", "Action: DENY".to_owned()),
-        },
-        None => ("L7", format!("Permissions: {}", source.permissions.len())),
+    let (layer, says) = match source.rule() {
+        Rule::Allow => ("L4", "Action: ALLOW".to_owned()),
+        // The request names no port.
+        Rule::Ports { ports, .. } => ("L4", format!("Ports: {}", intention_ports::describe(&ports))),
+        Rule::Permissions(permissions) => ("L7", format!("Permissions: {}", permissions.len())),
+        _ => ("L4", "Action: DENY".to_owned()),
     };
     format!(
         "Matched {layer} intention: default/{} => default/{} (Precedence: {}, {says})",

@@ -10,8 +10,9 @@ use lictor_config::decode::{self, Names};
 use lictor_peering::PeeredIntentions;
 use lictor_rpc::relay;
 use lictor_types::command::{IntentionDelete, IntentionUpsert};
-use lictor_types::intention::{AUDIT_SOURCE, Action, ID_META_KEY, IntentionPermission};
+use lictor_types::intention::{Action, ID_META_KEY, IntentionPermission};
 use lictor_types::intention_ports::PortSelector;
+use lictor_types::intention_rule::check_audit_mode;
 use lictor_types::query::{IntentionMatch, IntentionQuery};
 use lictor_types::{
     Answer, ApiError, CaRoots, Command, Intention, Query, QueryOptions, ServiceIntentions, SourceIntention,
@@ -282,8 +283,7 @@ pub(crate) async fn check(ctx: ReadContext) -> HandlerResult {
         Some(allowed) => Checked { allowed, audited: false },
         None if ctx.state.agent.config.load().default_intention_allow => Checked { allowed: true, audited: false },
         None => {
-            // No wildcard has matched, so only the source of audit mode itself can match here.
-            let audited = decide(AUDIT_SOURCE.to_owned()).await? == Some(false);
+            let audited = check_audit_mode(|source| decide(source.to_owned())).await?;
             Checked { allowed: audited, audited }
         }
     };

@@ -3,7 +3,8 @@
 use hyper::http::request::Parts;
 use lictor_proxy_config::{Match, Normalization};
 use lictor_types::intention::IntentionPermission;
-use serde_json::Value;
+use lictor_types::intention_rule::Permission;
+use lictor_types::policy::JwtProvider;
 
 use super::normalize::{self, Verdict};
 use crate::head::Head;
@@ -19,7 +20,7 @@ pub fn match_route(conditions: &Match, head: &Parts) -> Option<usize> {
 
 /// Whether `head` has a token where the `jwt-provider` entry `provider` expects one.
 #[doc(hidden)]
-pub fn has_token(provider: &Value, head: &Parts) -> bool {
+pub fn has_token(provider: &JwtProvider, head: &Parts) -> bool {
     let head = &Head::from(head.clone());
     jwt::locations(provider).is_ok_and(|locations| locations.iter().any(|location| !location.tokens(head).is_empty()))
 }
@@ -50,7 +51,7 @@ fn first_permission<'a>(
     if normalize::request(head, normalization).map_err(|failure| failure.to_string())? == Verdict::Redirect {
         return Err(format!("the path has escaped slashes, so it is redirected to {}", head.uri));
     }
-    let conditions = permissions.iter().map(|it| lictor_types::intention_jwt::split(&it.http).0);
+    let conditions = permissions.iter().map(|stored| Permission::from(stored).conditions);
     let matchers: Result<Vec<_>, _> = conditions.map(|it| Matcher::of_permission(&it)).collect();
     let matchers = matchers.map_err(|error| error.to_string())?;
     Ok(matchers.iter().position(|matcher| matcher.matches(head)).map(|index| &permissions[index]))

@@ -7,6 +7,7 @@ use hyper::header::{CONNECTION, HeaderValue, LOCATION};
 use hyper::{StatusCode, Version};
 use lictor_identity::SpiffeId;
 use lictor_proxy_config::{InboundSettings, Protocol};
+use lictor_types::policy::proxy_config::LOCAL_REQUEST_TIMEOUT_MS;
 use lictor_types::traffic::CalledPort;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -271,7 +272,7 @@ impl Authorizer {
 
         // They are meant for the main port's requests.
         let timeouts = Timeouts::new(
-            (rules.settings.request_timeout.filter(|_| self.port.is_main), "local_request_timeout_ms"),
+            (rules.settings.request_timeout.filter(|_| self.port.is_main), LOCAL_REQUEST_TIMEOUT_MS),
             (rules.settings.idle_timeout.filter(|_| self.port.is_main), "local_idle_timeout_ms"),
         );
         let policy =

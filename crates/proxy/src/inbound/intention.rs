@@ -21,10 +21,11 @@ use lictor_proxy_config::guards::{GuardedPlan, Guards};
 use lictor_proxy_config::intentions::Fallback;
 use lictor_proxy_config::{ExposedPath, InboundPlan, InboundSettings};
 use lictor_runtime::{Bug, Tasks};
-use lictor_types::intention::{IntentionPermission, WILDCARD};
+use lictor_types::intention::WILDCARD;
 use lictor_types::intention_ports::{self, PortSelector};
+use lictor_types::intention_rule::Rule;
 use lictor_types::traffic::CalledPort;
-use lictor_types::{Action, Intention, ServiceName, intention, intention_jwt, namespace_wildcard};
+use lictor_types::{Action, Intention, ServiceName, intention, namespace_wildcard};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -134,12 +135,20 @@ impl Rules {
             Fallback::Audit => Some(Access::Audited),
             _ => None,
         };
-        let port_rules = intentions.iter().filter_map(|intention| intention.source.port_rule());
-        let with_permissions = port_rules.filter(|rule| !rule.permissions.is_empty());
+
+        let mut main_port_needs_http = false;
+        let mut ports_with_permissions = BTreeSet::new();
+        for intention in &intentions {
+            match intention.source.rule() {
+                Rule::Permissions(_) => main_port_needs_http = true,
+                Rule::Ports { ports, permissions } if !permissions.is_empty() => ports_with_permissions.extend(ports),
+                _ => {}
+            }
+        }
 
         Self {
-            main_port_needs_http: intentions.iter().any(|intention| !intention.source.permissions.is_empty()),
-            ports_with_permissions: Vec::from_iter(BTreeSet::from_iter(with_permissions.flat_map(|rule| rule.ports))),
+            main_port_needs_http,
+            ports_with_permissions: Vec::from_iter(ports_with_permissions),
             ports: Arc::default(),
             access_log: AccessLog::of(access_log, None),
             destination: service,
@@ -284,15 +293,17 @@ impl Reauthorize for Rules {
 impl Decision {
     fn of(Intention { source, destination, .. }: &Intention) -> Self {
         let intention = format!("{} => {destination}", source.name);
-        let (action, permissions, ports) = match source.port_rule() {
-            Some(rule) => (rule.permissions.is_empty().then_some(Action::Allow), rule.permissions, Some(rule.ports)),
-            None => (source.action_of_all(), source.permissions.clone(), None),
+        let rule = source.rule();
+        let (action, ports) = match &rule {
+            Rule::Ports { ports, permissions } if permissions.is_empty() => (Some(Action::Allow), Some(ports.clone())),
+            Rule::Ports { ports, .. } => (None, Some(ports.clone())),
+            rule => (rule.action(), None),
         };
 
-        let permissions = permissions.iter().map(|IntentionPermission { action, http }| {
-            let (conditions, jwt) = intention_jwt::split(http);
-            let jwt = jwt.into_iter().map(Requirement::from).collect();
-            Matcher::of_permission(&conditions).map(|matcher| Permission { matcher, action: *action, jwt })
+        let permissions = rule.permissions().iter().map(|permission| {
+            let jwt = permission.jwts.iter().cloned().map(Requirement::from).collect();
+            let matcher = Matcher::of_permission(&permission.conditions);
+            matcher.map(|matcher| Permission { matcher, action: permission.action, jwt })
         });
         let effect = match (action, permissions.collect()) {
             (Some(action), _) => Effect::Always(action),
@@ -493,6 +504,7 @@ impl IntentionsPublisher {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use lictor_types::intention::IntentionPermission;
     use lictor_types::intention::{AUDIT_SOURCE, HttpPermission};
 
     use super::*;

@@ -15,8 +15,7 @@ use data_encoding::BASE64;
 use lictor_agent_core::http_client;
 use lictor_agent_core::jwt::KeySet;
 use lictor_runtime::{Resolver, Tasks};
-use lictor_types::duration;
-use serde_json::Value;
+use lictor_types::policy::{KeySetSource, KeySetTrust, positive};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -80,26 +79,23 @@ struct State {
 
 impl Keys {
     /// Compiles the `JSONWebKeySet` of `provider`.
-    pub(super) fn compile(provider: &str, definition: &Value) -> Result<Self, String> {
-        let (local, remote) = (&definition["Local"], &definition["Remote"]);
-        let source = match (string(&local["JWKS"]), string(&local["Filename"]), string(&remote["URI"])) {
+    pub(super) fn compile(provider: &str, definition: &KeySetSource) -> Result<Self, String> {
+        let KeySetSource { local, remote, .. } = definition;
+        let source = match (non_empty(&local.jwks), non_empty(&local.filename), non_empty(&remote.uri)) {
             (Some(encoded), None, None) => {
                 let keys = parse(&BASE64.decode(encoded.as_bytes()).map_err(|_| "JWKS is not in base64")?)?;
                 return if is_empty(&keys) { Err(NO_USABLE_KEY.into()) } else { Ok(Self::Fixed(keys)) };
             }
             (None, Some(path), None) => Source::File(path.into()),
-            (None, None, Some(url)) => Source::Url(url.into(), Trust::of(&remote["JWKSCluster"]["TLSCertificates"])?),
+            (None, None, Some(url)) => Source::Url(url.into(), Trust::new(&remote.cluster.trust)?),
             _ => return Err("JSONWebKeySet must set exactly one of Local.JWKS, Local.Filename and Remote.URI".into()),
         };
-        let max_age = match &remote["CacheDuration"] {
-            Value::String(text) => Some(duration::parse(text)?),
-            nanoseconds => nanoseconds.as_u64().map(Duration::from_nanos),
-        };
-        let timeout = remote["RequestTimeoutMs"].as_u64().filter(|it| *it > 0).map_or(TIMEOUT, Duration::from_millis);
+        let timeout = positive(remote.request_timeout_ms).map_or(TIMEOUT, Duration::from_millis);
+
         Ok(Self::Cached(Arc::new(Cache {
             provider: provider.into(),
             source,
-            max_age: max_age.filter(|it| !it.is_zero()).unwrap_or(CACHE_DURATION),
+            max_age: remote.cache_duration.positive().unwrap_or(CACHE_DURATION),
             timeout: timeout.min(TIMEOUT_MAX),
             state: watch::Sender::new(State::default()),
         })))
@@ -201,26 +197,27 @@ impl Source {
 }
 
 impl Trust {
-    fn of(certificates: &Value) -> Result<Self, String> {
-        if certificates["CaCertificateProviderInstance"].is_object() {
+    fn new(trust: &KeySetTrust) -> Result<Self, String> {
+        if trust.ca_certificate_provider_instance.is_some() {
             return Err("CaCertificateProviderInstance needs Envoy; set TrustedCA instead".into());
         }
-        let field = |name: &str| string(&certificates["TrustedCA"][name]);
-        Ok(if let Some(pem) = field("InlineString") {
+
+        let ca = &trust.trusted_ca;
+        Ok(if let Some(pem) = non_empty(&ca.inline_string) {
             Self::Pem(pem.into())
-        } else if let Some(encoded) = field("InlineBytes") {
+        } else if let Some(encoded) = non_empty(&ca.inline_bytes) {
             let pem = BASE64.decode(encoded.as_bytes()).map_err(|_| "InlineBytes is not in base64")?;
             Self::Pem(String::from_utf8_lossy(&pem).into_owned())
-        } else if let Some(name) = field("EnvironmentVariable") {
+        } else if let Some(name) = non_empty(&ca.environment_variable) {
             Self::Pem(std::env::var(name).map_err(|_| format!("the environment variable {name} is not set"))?)
         } else {
-            field("Filename").map_or(Self::System, |path| Self::File(path.into()))
+            non_empty(&ca.filename).map_or(Self::System, |path| Self::File(path.into()))
         })
     }
 }
 
-fn string(value: &Value) -> Option<&str> {
-    value.as_str().filter(|it| !it.is_empty())
+fn non_empty(value: &str) -> Option<&str> {
+    Some(value).filter(|value| !value.is_empty())
 }
 
 fn is_empty(keys: &KeySet) -> bool {

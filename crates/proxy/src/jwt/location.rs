@@ -1,8 +1,7 @@
 //! Where a request carries a token.
 
 use hyper::header::{AUTHORIZATION, COOKIE, HeaderName};
-use serde::Deserialize;
-use serde_json::Value;
+use lictor_types::policy::{JwtLocation, JwtProvider};
 
 use crate::head::Head;
 use crate::http::failure::Failure;
@@ -14,27 +13,9 @@ pub(crate) enum Location {
     Cookie(String),
 }
 
-/// An element of a provider's `Locations`.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Definition {
-    header: Option<Named>,
-    query_param: Option<Named>,
-    cookie: Option<Named>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Named {
-    name: String,
-    value_prefix: Option<String>,
-    forward: Option<bool>,
-}
-
-/// Where the provider of a config entry expects its tokens.
-pub(crate) fn locations(entry: &Value) -> Result<Vec<Location>, String> {
-    let definitions = Option::<Vec<Definition>>::deserialize(&entry["Locations"]).map_err(|error| error.to_string())?;
-    let locations: Vec<_> = definitions.into_iter().flatten().map(Location::compile).collect::<Result<_, _>>()?;
+/// Where `provider` expects its tokens.
+pub(crate) fn locations(provider: &JwtProvider) -> Result<Vec<Location>, String> {
+    let locations: Vec<_> = provider.locations.iter().map(Location::compile).collect::<Result<_, _>>()?;
 
     Ok(if locations.is_empty() { Location::defaults() } else { locations })
 }
@@ -46,16 +27,16 @@ impl Location {
         vec![header, Self::Query("access_token".into())]
     }
 
-    fn compile(definition: Definition) -> Result<Self, String> {
-        match (definition.header, definition.query_param, definition.cookie) {
-            (Some(Named { name, value_prefix, forward }), None, None) => Ok(Self::Header {
-                name: super::provider::header_name(&name)?,
-                prefix: value_prefix.unwrap_or_default(),
-                is_forwarded: forward == Some(true),
+    fn compile(definition: &JwtLocation) -> Result<Self, String> {
+        match (&definition.header, &definition.query_param, &definition.cookie) {
+            (Some(header), None, None) => Ok(Self::Header {
+                name: super::provider::header_name(&header.name)?,
+                prefix: header.value_prefix.clone(),
+                is_forwarded: header.forward,
             }),
-            (None, Some(Named { name, .. }), None) => Ok(Self::Query(name)),
-            (None, None, Some(Named { name, .. })) => Ok(Self::Cookie(name)),
-            _ => Err("a location must set exactly one of Header, QueryParam and Cookie".into()),
+            (None, Some(parameter), None) if !parameter.name.is_empty() => Ok(Self::Query(parameter.name.clone())),
+            (None, None, Some(cookie)) if !cookie.name.is_empty() => Ok(Self::Cookie(cookie.name.clone())),
+            _ => Err("a location must set exactly one of Header, QueryParam and Cookie, with a Name".into()),
         }
     }
 

@@ -6,8 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use hyper::header::{HeaderName, HeaderValue};
 use lictor_agent_core::jwt::{Claims, Unverified, audiences};
+use lictor_types::policy::{Header, JwtProvider, Listed, View};
 use parking_lot::Mutex;
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::keys::{KeyFetcher, Keys};
@@ -46,23 +46,6 @@ pub(crate) struct Provider {
 #[derive(Default)]
 pub(crate) struct ProviderCache(Mutex<BTreeMap<String, Weak<Provider>>>);
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Definition {
-    name: String,
-    issuer: Option<String>,
-    audiences: Option<Vec<String>>,
-    forwarding: Option<Forwarding>,
-    clock_skew_seconds: Option<u32>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Forwarding {
-    header_name: String,
-    pad_forward_payload_header: Option<bool>,
-}
-
 impl ProviderCache {
     /// The provider of a config entry in Consul's JSON.
     pub(crate) fn compile(&self, entry: &Value) -> Result<Arc<Provider>, String> {
@@ -70,7 +53,10 @@ impl ProviderCache {
         if let Some(provider) = cached.get(&definition).and_then(Weak::upgrade) {
             return Ok(provider);
         }
-        let provider = Provider::compile(entry).map_err(|error| format!("JWT provider {}: {error}", entry["Name"]))?;
+        let provider = Provider::compile(entry).map_err(|error| {
+            let name = Header::from_json(entry).unwrap_or_default().name;
+            format!("JWT provider {name:?}: {error}")
+        })?;
         let provider = Arc::new(provider);
         cached.retain(|_, it| it.strong_count() > 0);
         cached.insert(definition, Arc::downgrade(&provider));
@@ -80,21 +66,24 @@ impl ProviderCache {
 
 impl Provider {
     fn compile(entry: &Value) -> Result<Self, String> {
-        let Definition { name, issuer, audiences, forwarding, clock_skew_seconds } =
-            Definition::deserialize(entry).map_err(|error| error.to_string())?;
-        let locations = location::locations(entry)?;
-        let payload_header = match forwarding {
-            Some(it) => Some((header_name(&it.header_name)?, it.pad_forward_payload_header == Some(true))),
+        let Listed { header, view, .. } = Listed::<JwtProvider>::from_json(entry).map_err(|error| error.to_string())?;
+        let skew_seconds = view.clock_skew_seconds.map_or(Ok(SKEW_SECONDS), u32::try_from);
+        let skew_seconds = skew_seconds.map_err(|_| "ClockSkewSeconds is out of range")?;
+
+        let locations = location::locations(&view)?;
+        let payload_header = match view.forwarding {
+            Some(forwarding) => Some((header_name(&forwarding.header_name)?, forwarding.pad_forward_payload_header)),
             None => None,
         };
+
         Ok(Self {
-            keys: Keys::compile(&name, &entry["JSONWebKeySet"])?,
-            name,
-            issuer: issuer.filter(|it| !it.is_empty()),
-            audiences: audiences.unwrap_or_default(),
+            keys: Keys::compile(&header.name, &view.key_set)?,
+            name: header.name,
+            issuer: Some(view.issuer).filter(|issuer| !issuer.is_empty()),
+            audiences: view.audiences,
             locations,
             payload_header,
-            skew_seconds: clock_skew_seconds.unwrap_or(SKEW_SECONDS).into(),
+            skew_seconds: skew_seconds.into(),
         })
     }
 

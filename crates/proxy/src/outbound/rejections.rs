@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use lictor_identity::SpiffeId;
 use lictor_rpc::blocking_query::QueryWatcher;
-use lictor_types::intention::AUDIT_SOURCE;
+use lictor_types::intention_rule::check_audit_mode;
 use lictor_types::query::IntentionQuery;
 use lictor_types::{Answer, Query, QueryOptions};
 use parking_lot::Mutex;
@@ -95,7 +95,9 @@ impl Rejections {
         Some(match check(source).await? {
             Some(true) => Decision::Allowed,
             Some(false) => Decision::DeniedByIntention,
-            None if default_allow() || check(AUDIT_SOURCE).await? == Some(false) => Decision::Allowed,
+            None if default_allow() || check_audit_mode(async |source| check(source).await.ok_or(())).await.ok()? => {
+                Decision::Allowed
+            }
             None => Decision::DeniedByDefault,
         })
     }

@@ -8,17 +8,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lictor_types::config_entry::{ConfigEntry, ConfigKind, DEFAULT_PROTOCOL, PROXY_DEFAULTS_NAME};
+use lictor_types::ServiceName;
+use lictor_types::config_entry::{ConfigKind, DEFAULT_PROTOCOL, PROXY_DEFAULTS_NAME};
 use lictor_types::discovery_chain::{
     ChainNode, ChainQuery, ChainResolver, ChainRoute, ChainSplit, ChainStep, ChainTarget, CompiledChain, DEFAULT,
 };
 use lictor_types::intention::WILDCARD;
 use lictor_types::json::{Opaque, OpaqueList};
-use lictor_types::{ServiceName, duration};
-use serde_json::{Value, json};
+use lictor_types::policy::{
+    Failover, HeaderModifiers, KindView, LoadBalancer, ProxyDefaults, ResolverTarget, ServiceDefaults, ServiceResolver,
+    ServiceRouter, ServiceSplit, ServiceSplitter, SignedDuration, Verbatim, View,
+};
+use serde_json::json;
 
-use super::{is_http, or, protocol_of, text};
-use crate::tables::config_entries::ConfigEntries;
+use super::{is_http, or, protocol_of};
+use crate::tables::config_entries::{ConfigEntries, Row};
 
 /// Maximum nesting of splitters.
 const DEPTH_MAX: usize = 32;
@@ -85,6 +89,18 @@ struct TargetRef<'a> {
 }
 
 impl<'a> TargetRef<'a> {
+    /// A redirect or one of a failover's targets, for [`Self::rewritten`].
+    fn from_target(target: &'a ResolverTarget) -> Self {
+        let ResolverTarget { service, service_subset, datacenter, peer, .. } = target;
+
+        Self { service, subset: service_subset, datacenter, peer }
+    }
+
+    /// A failover's own service in `datacenter`, for [`Self::rewritten`].
+    fn from_failover(failover: &'a Failover, datacenter: &'a str) -> Self {
+        Self { service: &failover.service, subset: &failover.service_subset, datacenter, peer: "" }
+    }
+
     fn id(&self) -> String {
         let Self { service, subset, datacenter, peer } = self;
         match (peer.is_empty(), subset.is_empty()) {
@@ -99,15 +115,16 @@ impl<'a> TargetRef<'a> {
     }
 
     /// Applies a redirect or failover. Changing the service resets the subset.
-    fn rewritten(&self, by: &'a Value, datacenter: &'a str) -> Self {
+    fn rewritten(&self, by: &Self) -> Self {
         let mut spot = self.clone();
-        let service = text(by, "Service");
-        if !service.is_empty() && !service.eq_ignore_ascii_case(self.service) {
-            (spot.service, spot.subset) = (service, "");
+        if !by.service.is_empty() && !by.service.eq_ignore_ascii_case(self.service) {
+            spot.service = by.service;
+            spot.subset = "";
         }
-        spot.subset = or(text(by, "ServiceSubset"), spot.subset);
-        spot.peer = text(by, "Peer");
-        spot.datacenter = if spot.peer.is_empty() { or(datacenter, spot.datacenter) } else { "" };
+
+        spot.subset = or(by.subset, spot.subset);
+        spot.peer = by.peer;
+        spot.datacenter = if spot.peer.is_empty() { or(by.datacenter, spot.datacenter) } else { "" };
         spot
     }
 }
@@ -135,13 +152,17 @@ struct Compiler<'a> {
 }
 
 impl<'a> Compiler<'a> {
-    fn entry(&mut self, kind: ConfigKind, name: &str) -> Option<&'a ConfigEntry> {
+    fn row(&mut self, kind: ConfigKind, name: &str) -> Option<&'a Row> {
         self.consulted.insert((kind, name.to_ascii_lowercase()));
-        self.entries.get(kind, name).map(|entry| &**entry)
+        self.entries.row(kind, name).map(|row| &**row)
     }
 
-    fn proxy_defaults(&mut self) -> Option<&'a ConfigEntry> {
-        self.entry(ConfigKind::ProxyDefaults, PROXY_DEFAULTS_NAME)
+    fn view<V: KindView>(&mut self, name: &str) -> Option<&'a V> {
+        self.row(V::KIND, name)?.view()
+    }
+
+    fn proxy_defaults(&mut self) -> Option<&'a ProxyDefaults> {
+        self.view(PROXY_DEFAULTS_NAME)
     }
 
     fn name(&self) -> &'a str {
@@ -159,8 +180,8 @@ impl<'a> Compiler<'a> {
     }
 
     /// Looks up a router or splitter. If the protocol override disables it, the override counts as effective.
-    fn routing(&mut self, kind: ConfigKind, name: &str) -> Option<&'a ConfigEntry> {
-        let entry = self.entry(kind, name);
+    fn routing<V: KindView>(&mut self, name: &str) -> Option<&'a V> {
+        let entry = self.view(name);
         if entry.is_some() && self.is_plain {
             self.customized.insert("protocol", self.query.protocol.clone());
             return None;
@@ -170,31 +191,33 @@ impl<'a> Compiler<'a> {
 
     fn begin(&mut self) -> Result<String, String> {
         let name = self.name();
-        let Some(router) = self.routing(ConfigKind::ServiceRouter, name) else { return self.split_or_resolve(name) };
+        let Some(router) = self.routing::<ServiceRouter>(name) else { return self.split_or_resolve(name) };
         self.is_routed = true;
         self.record(name)?;
         let mut routes = Vec::new();
-        for route in router.rows("Routes") {
-            let destination = &route["Destination"];
-            let service = or(text(destination, "Service"), name);
-            let next_node = match text(destination, "ServiceSubset") {
+        for route in &router.routes {
+            let service = or(&route.destination.service, name);
+            let next_node = match route.destination.service_subset.as_str() {
                 "" => self.split_or_resolve(service)?,
                 subset => self.resolve(self.spot(service, subset))?,
             };
-            routes.push(ChainRoute { definition: opaque(route), next_node });
+            routes.push(ChainRoute { definition: route.json().clone(), next_node });
         }
+
         // The catch-all route: unmatched requests proceed as if there were no router.
+        let stored_name = self.entries.get(ConfigKind::ServiceRouter, name).map_or(name, |entry| &entry.name);
         let rest = json!({
             "Match": {"HTTP": {"PathPrefix": "/"}},
-            "Destination": {"Service": router.name, "Namespace": DEFAULT, "Partition": DEFAULT},
+            "Destination": {"Service": stored_name, "Namespace": DEFAULT, "Partition": DEFAULT},
         });
         let next_node = self.split_or_resolve(name)?;
-        routes.push(ChainRoute { definition: opaque(&rest), next_node });
-        Ok(self.node(format!("{}.{DEFAULT}.{DEFAULT}", router.name), ChainStep::Router(routes), None))
+        routes.push(ChainRoute { definition: rest.as_object().cloned().unwrap_or_default().into(), next_node });
+
+        Ok(self.node(format!("{stored_name}.{DEFAULT}.{DEFAULT}"), ChainStep::Router(routes), None))
     }
 
     fn record(&mut self, service: &str) -> Result<(), String> {
-        self.entry(ConfigKind::ServiceDefaults, service);
+        self.row(ConfigKind::ServiceDefaults, service);
         self.proxy_defaults();
         let protocol = protocol_of(self.entries, service);
         match &self.protocol {
@@ -220,7 +243,7 @@ impl<'a> Compiler<'a> {
 
     /// Compiles a service's splitter, if it has one, and returns its node.
     fn split(&mut self, service: &'a str) -> Result<Option<String>, String> {
-        let Some(splitter) = self.routing(ConfigKind::ServiceSplitter, service) else { return Ok(None) };
+        let Some(splitter) = self.routing::<ServiceSplitter>(service) else { return Ok(None) };
         let key = service.to_ascii_lowercase();
         if let Some(node) = self.splitters.get(&key) {
             return Ok(Some(node.clone()));
@@ -237,8 +260,9 @@ impl<'a> Compiler<'a> {
         self.is_routed = true;
         self.within.push((key.clone(), node));
         let (mut splits, mut load_balancer) = (Vec::new(), None);
-        for split in splitter.rows("Splits") {
-            let (target, subset) = (or(text(split, "Service"), service), text(split, "ServiceSubset"));
+        for split in &splitter.splits {
+            let target = or(&split.service, service);
+            let subset = split.service_subset.as_str();
             let may_split_again = subset.is_empty() && !target.eq_ignore_ascii_case(service);
             let again = if may_split_again { self.split(target)? } else { None };
             match again {
@@ -248,7 +272,11 @@ impl<'a> Compiler<'a> {
                     // A node has one load balancing policy: the first hash-based one.
                     let own = self.nodes.get(&next_node).and_then(|node| node.load_balancer.as_ref());
                     load_balancer = load_balancer.or_else(|| own.filter(|it| is_by_hash(it)).cloned());
-                    splits.push(ChainSplit { definition: opaque(split), hundredths: share(split), next_node });
+                    splits.push(ChainSplit {
+                        definition: split.json().clone(),
+                        hundredths: split.hundredths(),
+                        next_node,
+                    });
                 }
             }
             if splits.len() > SPLITS_MAX {
@@ -262,12 +290,12 @@ impl<'a> Compiler<'a> {
     }
 
     /// The splits of the splitter `inner`, scaled by the weight of `outer`.
-    fn flattened(&self, outer: &Value, inner: &str) -> Vec<ChainSplit> {
+    fn flattened(&self, outer: &ServiceSplit, inner: &str) -> Vec<ChainSplit> {
         let Some(ChainNode { step: ChainStep::Splitter(splits), .. }) = self.nodes.get(inner) else {
             return Vec::new();
         };
         let shared = |split: &ChainSplit| {
-            let product = u64::from(share(outer)) * u64::from(split.hundredths);
+            let product = u64::from(outer.hundredths()) * u64::from(split.hundredths);
             let hundredths = u32::try_from((product + 5_000) / 10_000).unwrap_or_default();
             let definition = with_headers_of(outer, &split.definition);
             ChainSplit { definition, hundredths, next_node: split.next_node.clone() }
@@ -284,7 +312,7 @@ impl<'a> Compiler<'a> {
         }
         let settings = self.end(&spot, resolver)?;
         let target = settings.target.clone();
-        let load_balancer = resolver.map(|it| it.field("LoadBalancer")).filter(|it| it.is_object()).map(opaque);
+        let load_balancer = resolver.and_then(|resolver| resolver.load_balancer.as_ref()).map(definition);
         let node = self.node(target, ChainStep::Resolver(settings), load_balancer);
         self.resolvers.insert(key, node.clone());
         if let Some(resolver) = resolver.filter(|_| spot.peer.is_empty()) {
@@ -294,7 +322,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Follows redirects and default subsets to the final target and its resolver.
-    fn follow(&mut self, mut spot: TargetRef<'a>) -> Result<(TargetRef<'a>, Option<&'a ConfigEntry>), String> {
+    fn follow(&mut self, mut spot: TargetRef<'a>) -> Result<(TargetRef<'a>, Option<&'a ServiceResolver>), String> {
         let (mut seen, mut way) = (BTreeSet::new(), Vec::new());
         loop {
             way.push(spot.id());
@@ -306,23 +334,22 @@ impl<'a> Compiler<'a> {
             if !seen.insert(spot.key()) || way.len() > REDIRECTS_MAX {
                 return Err(format!("detected circular resolver redirect: [{}]", way.join(" -> ")));
             }
-            let Some(resolver) = self.entry(ConfigKind::ServiceResolver, spot.service) else {
+            let Some(resolver) = self.view::<ServiceResolver>(spot.service) else {
                 return if spot.subset.is_empty() { Ok((spot, None)) } else { Err(no_subset(&spot)) };
             };
-            let redirect = resolver.field("Redirect");
-            if redirect.is_object() {
-                let redirected = spot.rewritten(redirect, text(redirect, "Datacenter"));
+            if let Some(redirect) = &resolver.redirect {
+                let redirected = spot.rewritten(&TargetRef::from_target(redirect));
                 if redirected.key() != spot.key() {
                     spot = redirected;
                     continue;
                 }
             }
-            let default = resolver.field("DefaultSubset").as_str().unwrap_or_default();
+            let default = resolver.default_subset.as_str();
             if spot.subset.is_empty() && !default.is_empty() {
                 spot.subset = default;
                 continue;
             }
-            if !spot.subset.is_empty() && resolver.field("Subsets").get(spot.subset).is_none() {
+            if !spot.subset.is_empty() && resolver.subset(spot.subset).is_none() {
                 return Err(no_subset(&spot));
             }
             return Ok((spot, Some(resolver)));
@@ -330,31 +357,28 @@ impl<'a> Compiler<'a> {
     }
 
     /// Records the target and returns its resolver settings.
-    fn end(&mut self, spot: &TargetRef<'a>, resolver: Option<&'a ConfigEntry>) -> Result<ChainResolver, String> {
-        let nanos = |name: &str| {
-            let value = resolver.and_then(|it| it.field(name).as_str()).filter(|text| !text.is_empty());
-            value.and_then(|text| duration::parse(text).ok()).map_or(0, |it| it.as_nanos() as u64)
-        };
-        let mut connect_timeout_nanos = match nanos("ConnectTimeout") {
-            0 => CONNECT_TIMEOUT_NANOS,
-            configured => configured,
-        };
+    fn end(&mut self, spot: &TargetRef<'a>, resolver: Option<&'a ServiceResolver>) -> Result<ChainResolver, String> {
+        let nanos = |timeout: SignedDuration| timeout.positive().map(|timeout| timeout.as_nanos() as u64);
+        let configured = resolver.and_then(|resolver| nanos(resolver.connect_timeout));
+        let mut connect_timeout_nanos = configured.unwrap_or(CONNECT_TIMEOUT_NANOS);
         let requested = self.query.connect_timeout_nanos;
         if requested != 0 && requested != connect_timeout_nanos {
             connect_timeout_nanos = requested;
             self.customized.insert("connect timeout", requested.to_string());
         }
         let target = self.target(spot, resolver, connect_timeout_nanos)?;
-        let own = resolver.map(|it| it.field("PrioritizeByLocality")).filter(|it| it.is_object());
-        let general = self.proxy_defaults().map(|it| it.field("PrioritizeByLocality")).filter(|it| it.is_object());
+
+        let own = resolver.and_then(|resolver| resolver.prioritize_by_locality.as_ref());
+        let general = self.proxy_defaults().and_then(|defaults| defaults.prioritize_by_locality.as_ref());
+        let stored = self.entries.get(ConfigKind::ServiceResolver, spot.service);
         let settings = ChainResolver {
-            is_default: spot.peer.is_empty() && resolver.is_none_or(|it| it.body.is_empty()),
+            is_default: spot.peer.is_empty() && stored.is_none_or(|entry| entry.body.is_empty()),
             connect_timeout_nanos,
-            request_timeout_nanos: nanos("RequestTimeout"),
+            request_timeout_nanos: resolver.and_then(|resolver| nanos(resolver.request_timeout)).unwrap_or_default(),
             target: target.id.clone(),
             failover: Vec::new(),
             failover_policy: None,
-            prioritize_by_locality: own.or(general).map(opaque),
+            prioritize_by_locality: own.or(general).map(definition),
         };
         self.targets.insert(target.id.clone(), target);
         Ok(settings)
@@ -363,7 +387,7 @@ impl<'a> Compiler<'a> {
     fn target(
         &mut self,
         spot: &TargetRef<'a>,
-        resolver: Option<&'a ConfigEntry>,
+        resolver: Option<&'a ServiceResolver>,
         connect_timeout_nanos: u64,
     ) -> Result<ChainTarget, String> {
         let name = if spot.peer.is_empty() {
@@ -373,20 +397,19 @@ impl<'a> Compiler<'a> {
             // A peer's trust domain is not known locally.
             String::new()
         };
-        let own = self.entry(ConfigKind::ServiceDefaults, spot.service).filter(|_| spot.peer.is_empty());
+        let own = self.view::<ServiceDefaults>(spot.service).filter(|_| spot.peer.is_empty());
         let general = self.proxy_defaults();
-        let external_sni = own.and_then(|it| it.field("ExternalSNI").as_str()).filter(|sni| !sni.is_empty());
+        let external_sni = own.map(|defaults| defaults.external_sni.as_str()).filter(|sni| !sni.is_empty());
         if external_sni.is_some()
             && let Some(resolver) = resolver
         {
             check_external(spot.service, resolver)?;
         }
-        let mode_of =
-            |entry: Option<&'a ConfigEntry>| entry.map(|it| text(it.field("MeshGateway"), "Mode")).unwrap_or_default();
-        let directly = |entry: Option<&ConfigEntry>| {
-            entry.is_some_and(|it| it.field("TransparentProxy")["DialedDirectly"] == true)
-        };
-        let mut mesh_gateway = or(mode_of(own), mode_of(general)).to_owned();
+
+        let is_direct = own.is_some_and(|defaults| defaults.transparent_proxy.dialed_directly)
+            || general.is_some_and(|defaults| defaults.transparent_proxy.dialed_directly);
+        let own_mode = own.map_or("", |defaults| &defaults.mesh_gateway.mode);
+        let mut mesh_gateway = or(own_mode, general.map_or("", |defaults| &defaults.mesh_gateway.mode)).to_owned();
         let requested = self.query.mesh_gateway.as_str();
         if external_sni.is_some() {
             mesh_gateway.clear();
@@ -394,7 +417,7 @@ impl<'a> Compiler<'a> {
             requested.clone_into(&mut mesh_gateway);
             self.customized.insert("mesh gateway", requested.to_owned());
         }
-        let subset = resolver.and_then(|it| it.field("Subsets").get(spot.subset));
+        let subset = resolver.and_then(|resolver| resolver.subset(spot.subset));
         Ok(ChainTarget {
             id: spot.id(),
             service: spot.service.to_owned(),
@@ -402,8 +425,8 @@ impl<'a> Compiler<'a> {
             datacenter: spot.datacenter.to_owned(),
             peer: spot.peer.to_owned(),
             mesh_gateway,
-            subset: subset.map(opaque).unwrap_or_default(),
-            dialed_directly: external_sni.is_none() && (directly(own) || directly(general)),
+            subset: subset.map(definition).unwrap_or_default(),
+            dialed_directly: external_sni.is_none() && is_direct,
             connect_timeout_nanos,
             is_external: external_sni.is_some(),
             sni: external_sni.unwrap_or(&name).to_owned(),
@@ -412,31 +435,29 @@ impl<'a> Compiler<'a> {
     }
 
     /// Adds failover targets to a resolver node. Failover is not transitive.
-    fn fail_over(&mut self, node: &str, resolver: &'a ConfigEntry, spot: &TargetRef<'a>) -> Result<(), String> {
-        let failover = resolver.field("Failover");
+    fn fail_over(&mut self, node: &str, resolver: &'a ServiceResolver, spot: &TargetRef<'a>) -> Result<(), String> {
+        let Some(failover) = &resolver.failover else { return Ok(()) };
         let Some(chosen) = failover.get(spot.subset).or_else(|| failover.get(WILDCARD)) else { return Ok(()) };
-        let rows = |name: &str| chosen[name].as_array().map_or(&[][..], Vec::as_slice);
-        let spots: Vec<TargetRef<'a>> = match (rows("Datacenters"), rows("Targets")) {
-            ([], []) => vec![spot.rewritten(chosen, "")],
-            ([], targets) => targets.iter().map(|it| spot.rewritten(it, text(it, "Datacenter"))).collect(),
-            (datacenters, _) => {
-                let names = datacenters.iter().filter_map(Value::as_str);
-                names.map(|datacenter| spot.rewritten(chosen, datacenter)).collect()
-            }
+        let changes: Vec<TargetRef<'a>> = match (&chosen.datacenters[..], &chosen.targets[..]) {
+            ([], []) => vec![TargetRef::from_failover(chosen, "")],
+            ([], targets) => targets.iter().map(|target| TargetRef::from_target(target)).collect(),
+            (datacenters, _) => datacenters.iter().map(|name| TargetRef::from_failover(chosen, name)).collect(),
         };
+
         let mut targets = Vec::new();
-        for other in spots.into_iter().filter(|other| other.key() != spot.key()) {
+        for other in changes.iter().map(|change| spot.rewritten(change)).filter(|other| other.key() != spot.key()) {
             let (end, resolver) = self.follow(other)?;
             targets.push(self.end(&end, resolver)?.target);
         }
         if targets.is_empty() {
             return Ok(());
         }
-        let own = Some(&chosen["Policy"]).filter(|policy| !text(policy, "Mode").is_empty());
-        let general = self.proxy_defaults().map(|it| it.field("FailoverPolicy")).filter(|it| it.is_object());
+
+        let own = chosen.policy.as_ref().filter(|policy| policy.mode.is_set());
+        let general = self.proxy_defaults().and_then(|defaults| defaults.failover_policy.as_ref());
         if let Some(ChainNode { step: ChainStep::Resolver(settings), .. }) = self.nodes.get_mut(node) {
             settings.failover = targets;
-            settings.failover_policy = own.or(general).map(opaque);
+            settings.failover_policy = own.or(general).map(definition);
         }
         Ok(())
     }
@@ -456,9 +477,10 @@ impl<'a> Compiler<'a> {
             self.customized.insert("protocol", protocol.clone());
         }
         let name = self.name();
-        let defaults = self.entry(ConfigKind::ServiceDefaults, name);
-        let extensions = [self.proxy_defaults(), defaults].into_iter().flatten();
-        let extensions = extensions.flat_map(|entry| entry.rows("EnvoyExtensions")).cloned().collect();
+        let defaults = self.row(ConfigKind::ServiceDefaults, name);
+        let general = self.proxy_defaults().into_iter().flat_map(|general| &general.envoy_extensions);
+        let own = defaults.and_then(Row::view::<ServiceDefaults>).into_iter().flat_map(|own| &own.envoy_extensions);
+        let extensions = general.chain(own).map(Verbatim::to_value).collect();
         let is_default = match self.nodes.get(&start).map(|node| &node.step) {
             Some(ChainStep::Resolver(resolver)) => {
                 let target = self.targets.get(&resolver.target);
@@ -472,7 +494,7 @@ impl<'a> Compiler<'a> {
             customization_hash: hash(&self.customized),
             is_default,
             protocol,
-            meta: defaults.map(|entry| entry.meta.clone()).unwrap_or_default(),
+            meta: defaults.map(|row| row.entry.meta.clone()).unwrap_or_default(),
             envoy_extensions: OpaqueList(extensions),
             start,
             nodes: self.nodes,
@@ -499,50 +521,55 @@ impl<'a> Compiler<'a> {
     }
 }
 
-fn check_external(service: &str, resolver: &ConfigEntry) -> Result<(), String> {
-    for (name, noun) in [("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")] {
-        if resolver.field(name).is_object() {
-            return Err(format!(
-                "service {service:?} has an external SNI set; cannot define {noun} for external services"
-            ));
+fn check_external(service: &str, resolver: &ServiceResolver) -> Result<(), String> {
+    let ServiceResolver { redirect, subsets, failover, .. } = resolver;
+    let settings =
+        [(redirect.is_some(), "redirects"), (subsets.is_some(), "subsets"), (failover.is_some(), "failover")];
+
+    match settings.into_iter().find(|(is_set, _)| *is_set) {
+        Some((_, noun)) => {
+            Err(format!("service {service:?} has an external SNI set; cannot define {noun} for external services"))
         }
+        None => Ok(()),
     }
-    Ok(())
 }
 
 fn no_subset(spot: &TargetRef<'_>) -> String {
     format!("service {:?} does not have a subset named {:?}", spot.service, spot.subset)
 }
 
-fn opaque(value: &Value) -> Opaque {
-    value.as_object().cloned().unwrap_or_default().into()
-}
-
-/// A split's weight in hundredths of a percent.
-fn share(split: &Value) -> u32 {
-    (split["Weight"].as_f64().unwrap_or_default() * 100.0).round() as u32
+/// A part of an entry as a chain has it.
+fn definition<V>(part: &Verbatim<V>) -> Opaque {
+    part.json().clone()
 }
 
 fn is_by_hash(balancer: &Opaque) -> bool {
-    matches!(balancer.text("Policy"), "ring_hash" | "maglev")
+    LoadBalancer::from_opaque(balancer).is_ok_and(|balancer| balancer.is_by_hash())
 }
 
 /// Merges the outer split's header modifiers into a split's definition. The inner split takes precedence.
-fn with_headers_of(outer: &Value, definition: &Opaque) -> Opaque {
-    let mut merged = definition.clone();
-    for name in ["RequestHeaders", "ResponseHeaders"] {
-        let Some(before) = outer[name].as_object() else { continue };
-        let mut headers = before.clone();
-        for (key, own) in definition.get(name).and_then(Value::as_object).into_iter().flatten() {
-            match (headers.get_mut(key), own) {
-                (Some(Value::Object(before)), Value::Object(own)) => before.extend(own.clone()),
-                (Some(Value::Array(before)), Value::Array(own)) => before.extend(own.iter().cloned()),
-                _ => drop(headers.insert(key.clone(), own.clone())),
-            }
-        }
-        merged.set(name, Value::Object(headers));
+fn with_headers_of(outer: &ServiceSplit, inner: &Opaque) -> Opaque {
+    // This compiler has made the definition from a view.
+    let mut merged = Verbatim::<ServiceSplit>::from_opaque(inner).unwrap_or_default();
+
+    merged.edit(|inner| {
+        prepend(outer.request_headers.as_ref(), &mut inner.request_headers);
+        prepend(outer.response_headers.as_ref(), &mut inner.response_headers);
+    });
+    definition(&merged)
+}
+
+fn prepend(outer: Option<&Verbatim<HeaderModifiers>>, inner: &mut Option<Verbatim<HeaderModifiers>>) {
+    let Some(mut merged) = outer.cloned() else { return };
+
+    if let Some(inner) = inner {
+        merged.edit(|headers| {
+            headers.add.extend(inner.add.clone());
+            headers.set.extend(inner.set.clone());
+            headers.remove.extend(inner.remove.clone());
+        });
     }
-    merged
+    *inner = Some(merged);
 }
 
 /// The FNV-1a hash of the effective overrides as eight hex digits. Empty if there are none.

@@ -4,6 +4,7 @@ use lictor_peering::Edit;
 use lictor_types::acl::{AclKind, AclRow, Link};
 use lictor_types::history::difference::Fields;
 use lictor_types::history::kind;
+use lictor_types::history::source_field::SourceField;
 use lictor_types::issuer::Issuer;
 use lictor_types::namespace_wildcard::OWNER_META;
 use lictor_types::{Command, ConfigKind, SourceIntention, Timestamp, namespaced};
@@ -141,7 +142,7 @@ fn intentions(store: &Store, destination: &str, source: Option<&str>) -> Option<
     let mut add = |prefix: &str, source: &SourceIntention| {
         let mut value = json!(source);
         value.as_object_mut().into_iter().for_each(|it| it.retain(|key, _| !["Name", "Type"].contains(&key.as_str())));
-        fields.add(&format!("Sources[{prefix}{}]", source.name), &value);
+        fields.add(&SourceField::prefix(&format!("{prefix}{}", source.name)), &value);
     };
     let mut owner = None;
     if let Some(source) = source {

@@ -25,7 +25,7 @@ impl Store {
             self.exports().filter(|(name, _)| *name == WILDCARD || reaching.contains(&name.to_ascii_lowercase()));
         let peers: BTreeSet<&str> = exports.map(|(_, peer)| peer).collect();
         let callers = peers.into_iter().filter_map(|peer| {
-            let bundle = self.with_tls_settings(self.peering(peer)?.bundle.as_ref()?, "Incoming");
+            let bundle = self.with_tls_settings(self.peering(peer)?.bundle.as_ref()?, |tls| tls.incoming.as_ref());
             let intentions = [service, WILDCARD].map(|destination| self.intentions_of_peer(peer, destination)).concat();
             Some((peer.to_owned(), Caller { bundle, intentions }))
         });

@@ -9,9 +9,8 @@ use lictor_types::discovery_chain::ChainQuery;
 use lictor_types::intention::WILDCARD;
 use lictor_types::{CheckServiceNode, ConfigKind, Index, NodeService};
 
-use crate::chain::{self, text};
+use crate::chain;
 use crate::changes::Table;
-use crate::discovery::EXPORTS;
 use crate::published::Published;
 use crate::store::Store;
 use crate::tables::services::SERVERS;
@@ -30,7 +29,7 @@ impl Store {
         let mut names: Vec<&str> = self.exports().filter(|(_, to)| *to == peer).map(|(service, _)| service).collect();
         if names.contains(&WILDCARD) {
             let chains = CHAIN_KINDS.into_iter().flat_map(|kind| self.config_entries.of_kind(kind));
-            names.extend(chains.map(|entry| entry.name.as_str()));
+            names.extend(chains.map(|row| row.entry.name.as_str()));
             names.extend(self.services_of_kind("").map(|service| service.name.as_str()));
         }
         let by_key: BTreeMap<Key, &str> = names.into_iter().map(|name| (lowercase(name), name)).collect();
@@ -88,11 +87,7 @@ pub(super) fn is_exportable(key: &str) -> bool {
 impl Store {
     /// Each service or wildcard of the entry, with each of its peers.
     pub(super) fn exports(&self) -> impl Iterator<Item = (&str, &str)> {
-        let entry = self.config_entries.get(ConfigKind::ExportedServices, EXPORTS);
-        entry.into_iter().flat_map(|entry| entry.rows("Services")).flat_map(|row| {
-            let consumers = row["Consumers"].as_array().into_iter().flatten();
-            consumers.map(|consumer| (text(row, "Name"), text(consumer, "Peer")))
-        })
+        self.export_list().iter().flat_map(|export| export.peers().map(|peer| (export.name.as_str(), peer)))
     }
 
     /// The first instance of each service, if it has this kind.

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use lictor_peering::federation::{ANY_SERVER, SERVER_META, server_id};
 use lictor_peering::mesh::{Address, FederationRoutes, Subset, WAN_TAG};
-use lictor_types::{CheckServiceNode, ConfigKind, Index};
+use lictor_types::policy::ServiceResolver;
+use lictor_types::{CheckServiceNode, Index};
 
 use super::gateways::addresses;
 use crate::changes::Table;
@@ -44,12 +45,12 @@ impl Store {
         }
         for row in self.virtual_addresses.rows() {
             let service = row.service.to_ascii_lowercase();
-            let resolver = self.config_entries.get(ConfigKind::ServiceResolver, &row.service);
-            for (name, definition) in resolver.and_then(|it| it.field("Subsets").as_object()).into_iter().flatten() {
+            let resolver = self.config_entries.view::<ServiceResolver>(&row.service);
+            for (name, definition) in resolver.into_iter().flat_map(ServiceResolver::each_subset) {
                 let subset = Subset {
                     service: service.clone(),
-                    filter: definition["Filter"].as_str().unwrap_or_default().to_owned(),
-                    only_passing: definition["OnlyPassing"] == true,
+                    filter: definition.filter.clone(),
+                    only_passing: definition.only_passing,
                 };
                 routes.targets.entry(format!("{name}.{service}")).or_insert(subset);
             }

@@ -10,7 +10,9 @@ use lictor_peering::mesh::{
 };
 use lictor_peering::names::{self, ExportedName, PROXY_SUFFIX};
 use lictor_peering::{MeshAccess, TrustBundle};
+use lictor_types::config_entry::MESH_NAME;
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::{MeshTls, TlsLimits, TlsVersion};
 use lictor_types::{ApiError, CheckServiceNode, CheckStatus, ConfigKind, Index};
 
 use super::exports::is_exportable;
@@ -59,8 +61,8 @@ impl Store {
 
     /// Where peers dial our servers, if the `mesh` entry, or else `is_default`, sends them through the gateways.
     pub fn peering_gateways(&self, is_default: bool) -> Option<BTreeSet<Address>> {
-        let mesh = self.config_entries.get(ConfigKind::Mesh, "mesh");
-        let setting = mesh.and_then(|mesh| mesh.field("Peering")["PeerThroughMeshGateways"].as_bool());
+        let peering = self.config_entries.mesh().and_then(|mesh| mesh.peering.as_ref());
+        let setting = peering.map(|peering| peering.peer_through_mesh_gateways);
         setting.unwrap_or(is_default).then(|| addresses(self.mesh_gateways().iter(), WAN_TAG))
     }
 
@@ -96,7 +98,15 @@ impl Store {
         }
 
         index = index.max(self.config_entries.index_of(ConfigKind::Mesh, "mesh", &self.indexes));
-        Ok((index, PeerService { bundle: self.with_tls_settings(&bundle, "Outgoing"), access, gateways, missing }))
+        Ok((
+            index,
+            PeerService {
+                bundle: self.with_tls_settings(&bundle, |tls| tls.outgoing.as_ref()),
+                access,
+                gateways,
+                missing,
+            },
+        ))
     }
 
     /// The routes of our mesh gateways. They pass peers on to the servers only with a `server_port`.
@@ -113,7 +123,7 @@ impl Store {
 
             let named = self.exports().filter(|(_, to)| to == peer).map(|(service, _)| service.to_ascii_lowercase());
             let named = Some(named.filter(|service| is_exportable(service)).collect());
-            let bundle_of_callers = self.with_tls_settings(bundle, "Incoming");
+            let bundle_of_callers = self.with_tls_settings(bundle, |tls| tls.incoming.as_ref());
             routes.exports.insert(peer.clone(), Exports { bundle: bundle_of_callers, services, named });
 
             if let Some((suffix, gateways)) = self.egress_route(peer, bundle) {
@@ -130,14 +140,19 @@ impl Store {
 
 impl Store {
     /// `bundle` with the `mesh` entry's TLS settings for `direction`. Only peers may use TLS 1.2 at all.
-    pub(super) fn with_tls_settings(&self, bundle: &TrustBundle, direction: &str) -> TrustBundle {
-        let tls12_suites = self.config_entries.get(ConfigKind::Mesh, "mesh").and_then(|mesh| {
-            let tls = &mesh.field("TLS")[direction];
-            let listed = Vec::from_iter(
-                tls["CipherSuites"].as_array().into_iter().flatten().filter_map(|it| it.as_str().map(str::to_owned)),
-            );
-            if tls["TLSMinVersion"] == "TLSv1_3" { Some(Vec::new()) } else { Some(listed).filter(|it| !it.is_empty()) }
-        });
+    pub(super) fn with_tls_settings(
+        &self,
+        bundle: &TrustBundle,
+        direction: fn(&MeshTls) -> Option<&TlsLimits>,
+    ) -> TrustBundle {
+        let is_undecodable = self.config_entries.problem(ConfigKind::Mesh, MESH_NAME).is_some();
+
+        let tls12_suites = match self.config_entries.mesh().and_then(|mesh| direction(&mesh.tls)) {
+            _ if is_undecodable => Some(Vec::new()),
+            Some(limits) if limits.min_version == TlsVersion::V1_3 => Some(Vec::new()),
+            Some(limits) if !limits.cipher_suites.is_empty() => Some(limits.cipher_suites.clone()),
+            _ => None,
+        };
         TrustBundle { tls12_suites, ..bundle.clone() }
     }
 

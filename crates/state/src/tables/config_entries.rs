@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use lictor_types::Index;
-use lictor_types::config_entry::{ConfigEntry, ConfigKind, PROXY_DEFAULTS_NAME};
+use lictor_types::config_entry::{ConfigEntry, ConfigKind, MESH_NAME, PROXY_DEFAULTS_NAME};
+use lictor_types::policy::{Body, DecodeError, KindView, Mesh, ProxyDefaults};
 
 use super::{Key, lowercase};
 use crate::chain;
@@ -17,9 +18,35 @@ use crate::indexes::Indexes;
 
 #[derive(Clone, Default)]
 pub(crate) struct ConfigEntries {
-    rows: OrdMap<Key, Arc<ConfigEntry>>,
+    rows: OrdMap<Key, Arc<Row>>,
     /// Target service, then name and kind of each router, splitter and resolver that sends requests to it.
     referrers: OrdSet<(Key, Key, &'static str)>,
+}
+
+/// An entry with its view, which is decoded once.
+pub(crate) struct Row {
+    pub(crate) entry: ConfigEntry,
+    /// Without the fields that cannot be decoded. Only a write may rely on it without a look at `problem`.
+    pub(crate) body: Body,
+    pub(crate) problem: Option<DecodeError>,
+}
+
+impl Row {
+    pub(crate) fn new(entry: ConfigEntry) -> Self {
+        let (body, problem) = entry.readable_body();
+
+        Self { entry, body, problem }
+    }
+
+    /// `None` for an entry of another kind.
+    pub(crate) fn view<V: KindView>(&self) -> Option<&V> {
+        V::within(&self.body)
+    }
+
+    /// Like [`Self::view`], for an entry that grants something. One that cannot be decoded grants nothing.
+    pub(crate) fn grants<V: KindView>(&self) -> Option<&V> {
+        self.view().filter(|_| self.problem.is_none())
+    }
 }
 
 /// The key of an entry. An empty name gives the key prefix of the kind.
@@ -28,25 +55,38 @@ pub(crate) fn config_key(kind: ConfigKind, name: &str) -> Key {
 }
 
 impl ConfigEntries {
-    pub(crate) fn get(&self, kind: ConfigKind, name: &str) -> Option<&Arc<ConfigEntry>> {
+    pub(crate) fn row(&self, kind: ConfigKind, name: &str) -> Option<&Arc<Row>> {
         self.rows.get(&config_key(kind, name))
     }
 
-    /// The `service-defaults` entry of a service.
-    pub(crate) fn service_defaults(&self, service: &str) -> Option<&Arc<ConfigEntry>> {
-        self.get(ConfigKind::ServiceDefaults, service)
+    pub(crate) fn get(&self, kind: ConfigKind, name: &str) -> Option<&ConfigEntry> {
+        self.row(kind, name).map(|row| &row.entry)
+    }
+
+    pub(crate) fn view<V: KindView>(&self, name: &str) -> Option<&V> {
+        self.row(V::KIND, name)?.view()
     }
 
     /// The `proxy-defaults` entry.
-    pub(crate) fn proxy_defaults(&self) -> Option<&Arc<ConfigEntry>> {
-        self.get(ConfigKind::ProxyDefaults, PROXY_DEFAULTS_NAME)
+    pub(crate) fn proxy_defaults(&self) -> Option<&ProxyDefaults> {
+        self.view(PROXY_DEFAULTS_NAME)
+    }
+
+    /// The `mesh` entry.
+    pub(crate) fn mesh(&self) -> Option<&Mesh> {
+        self.view(MESH_NAME)
+    }
+
+    /// Why the entry cannot be decoded, if it exists and cannot.
+    pub(crate) fn problem(&self, kind: ConfigKind, name: &str) -> Option<&DecodeError> {
+        self.row(kind, name)?.problem.as_ref()
     }
 
     /// The entries of a kind, by name.
-    pub(crate) fn of_kind(&self, kind: ConfigKind) -> impl Iterator<Item = &Arc<ConfigEntry>> {
+    pub(crate) fn of_kind(&self, kind: ConfigKind) -> impl Iterator<Item = &Row> {
         let first = config_key(kind, "");
         let from_there = self.rows.range::<_, str>((Bound::Included(&*first), Bound::Unbounded));
-        from_there.map(|(_, entry)| entry).take_while(move |entry| entry.kind == kind)
+        from_there.map(|(_, row)| &**row).take_while(move |row| row.entry.kind == kind)
     }
 
     /// The services with a router, splitter or resolver that sends requests to `service`. All names are in lower case.
@@ -56,10 +96,10 @@ impl ConfigEntries {
         from_there.take_while(move |(target, ..)| *target == service).map(|(_, referrer, _)| referrer)
     }
 
-    pub(crate) fn insert(&mut self, entry: ConfigEntry) {
-        self.remove(entry.kind, &entry.name);
-        self.referrers.extend(references(&entry));
-        self.rows.insert(config_key(entry.kind, &entry.name), Arc::new(entry));
+    pub(crate) fn insert(&mut self, row: Arc<Row>) {
+        self.remove(row.entry.kind, &row.entry.name);
+        self.referrers.extend(references(&row));
+        self.rows.insert(config_key(row.entry.kind, &row.entry.name), row);
     }
 
     pub(crate) fn remove(&mut self, kind: ConfigKind, name: &str) {
@@ -70,7 +110,7 @@ impl ConfigEntries {
     }
 
     pub(crate) fn rows(&self) -> impl ExactSizeIterator<Item = &ConfigEntry> {
-        self.rows.values().map(|entry| &**entry)
+        self.rows.values().map(|row| &row.entry)
     }
 
     /// The entry's modify index, or the table's last deletion if it does not exist.
@@ -80,7 +120,7 @@ impl ConfigEntries {
 }
 
 /// An entry's rows in the index of referrers.
-fn references(entry: &ConfigEntry) -> impl Iterator<Item = (Key, Key, &'static str)> {
-    let targets = entry.kind.is_of_chain().then(|| chain::referenced(entry)).into_iter().flatten();
+fn references(Row { entry, body, .. }: &Row) -> impl Iterator<Item = (Key, Key, &'static str)> {
+    let targets = entry.kind.is_of_chain().then(|| chain::referenced(body)).into_iter().flatten();
     targets.map(|target| (lowercase(&target), lowercase(&entry.name), entry.kind.as_str()))
 }

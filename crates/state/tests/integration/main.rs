@@ -13,4 +13,5 @@ mod rng;
 mod script;
 mod scripts;
 mod service_wakes;
+mod undecodable_entries;
 mod watching;

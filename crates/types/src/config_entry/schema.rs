@@ -48,6 +48,31 @@ pub(super) fn of(kind: ConfigKind) -> Fields {
     }
 }
 
+/// The path and the JSON type of each field that a kind stores. `[]` stands for the elements of a list or a map.
+pub fn stored_fields(kind: ConfigKind) -> Vec<(String, &'static str)> {
+    leaves("", Object(of(kind)))
+}
+
+fn leaves(path: &str, shape: Shape) -> Vec<(String, &'static str)> {
+    let leaf = |json_type| vec![(path.to_owned(), json_type)];
+    let elements = |shape| leaves(&format!("{path}[]"), shape);
+
+    match shape {
+        Text | Lower | Upper => leaf("string"),
+        Integer => leaf("integer"),
+        Share => leaf("number"),
+        Boolean => leaf("boolean"),
+        Duration | Nanoseconds | Free => leaf("any"),
+        Texts | Uppers | TextMap => elements(Text),
+        Integers => elements(Integer),
+        List(fields) | Map(fields) => elements(Object(fields)),
+        Object(fields) => {
+            fields.iter().flat_map(|field| leaves(&format!("{path}.{}", field.name), field.shape)).collect()
+        }
+        Dropped => Vec::new(),
+    }
+}
+
 const CERTIFICATE: Fields = &[must("Certificate", Text), must("PrivateKey", Text)];
 
 const MESH_GATEWAY: Fields = &[opt("Mode", Text)];

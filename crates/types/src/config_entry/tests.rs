@@ -168,6 +168,7 @@ fn admission_rules_do_not_reject_entries_already_in_the_log() {
     let (host, status) = (json!({"Set": {"Host": "a.example"}}), json!({"Remove": [":status"]}));
     let called = json!({"Name": "web", "RequestHeaders": host});
     let with_headers = json!({"Port": 80, "Protocol": "http", "Services": [called]});
+    let expired = json!({"Field": "cookie", "FieldValue": "id", "CookieConfig": {"TTL": "-1s"}});
     for (kind, written) in [
         (ConfigKind::Mesh, json!({"TLS": {"Incoming": tls}})),
         (ConfigKind::Mesh, json!({"TLS": {"Outgoing": tls}})),
@@ -178,6 +179,12 @@ fn admission_rules_do_not_reject_entries_already_in_the_log() {
         (ConfigKind::ServiceRouter, json!({"Name": name, "Routes": [{"Destination": {"RequestHeaders": host}}]})),
         (ConfigKind::ServiceSplitter, json!({"Name": name, "Splits": [{"Weight": 100, "ResponseHeaders": status}]})),
         (ConfigKind::IngressGateway, json!({"Name": name, "Listeners": [with_headers]})),
+        (ConfigKind::ServiceRouter, json!({"Name": name, "Routes": [{"Destination": {"NumRetries": -1}}]})),
+        (ConfigKind::ServiceRouter, json!({"Name": name, "Routes": [{"Destination": {"RetryOnStatusCodes": [-503]}}]})),
+        (
+            ConfigKind::ServiceResolver,
+            json!({"Name": name, "LoadBalancer": {"Policy": "maglev", "HashPolicies": [expired]}}),
+        ),
     ] {
         let entry = parsed(kind, &written);
         assert_eq!(entry.validate(), Ok(()), "{kind} {written}");

@@ -10,6 +10,7 @@ use lictor_types::address_table::{
 };
 use lictor_types::encoding::{decode, encode};
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::{Listed, ServiceResolver};
 use lictor_types::route_table::ScopeOwner;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -38,15 +39,6 @@ pub(super) struct Stored<'a> {
     rows: usize,
     /// The index of a read of the header. A restore raises it.
     header_index: Option<u64>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Resolver {
-    name: String,
-    meta: Option<BTreeMap<String, String>>,
-    #[serde(default)]
-    failover: serde_json::Value,
 }
 
 #[derive(Deserialize)]
@@ -112,10 +104,15 @@ impl<'a> Stored<'a> {
 
     /// Reads the claims, and the resolvers that resources have written.
     pub(super) async fn names(&self, external: BTreeSet<String>) -> Result<MeshNames, ServerError> {
-        let all: Vec<Resolver> = self.servers.get("/v1/config/service-resolver", &[]).await?;
-        let is_peered = |it: &&Resolver| it.failover["*"]["Targets"][0]["Peer"].is_string();
-        let peered = all.iter().filter(is_peered).map(|it| it.name.clone()).collect();
-        let owned = |it: Resolver| Some((it.name, it.meta?.get(OWNER_META)?.split_once('/')?.0.to_owned()));
+        let all = self.servers.config_entries::<ServiceResolver>().await?;
+        let is_peered = |resolver: &&Listed<ServiceResolver>| {
+            let failover = resolver.failover.as_ref().and_then(|by_subset| by_subset.get(WILDCARD));
+            failover.and_then(|failover| failover.targets.first()).is_some_and(|target| !target.peer.is_empty())
+        };
+        let peered = all.iter().filter(is_peered).map(|resolver| resolver.header.name.clone()).collect();
+
+        let owned =
+            |Listed { header, .. }| Some((header.name, header.meta.get(OWNER_META)?.split_once('/')?.0.to_owned()));
         let claims = claims(self.servers).await?.into_iter().map(|claim| (claim.service, claim.namespace));
         Ok(MeshNames {
             claims: claims.collect(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use lictor_types::policy::{Header, ServiceResolver, ServiceRouter, ServiceSplitter};
 
 use crate::servers::{ServerError, Servers};
 
@@ -13,18 +13,21 @@ const TARGETS_MAX: usize = 128;
 pub(super) type Targets = BTreeMap<String, BTreeSet<String>>;
 
 pub(super) async fn read(servers: &Servers) -> Result<Targets, ServerError> {
-    let mut all = Targets::new();
     let mut onward = Targets::new();
-    for kind in ["service-router", "service-splitter", "service-resolver"] {
-        for entry in servers.get::<Vec<Value>>(&format!("/v1/config/{kind}"), &[]).await? {
-            let name = entry["Name"].as_str().unwrap_or_default().to_ascii_lowercase();
-            // A router applies only at the start of a chain.
-            if kind != "service-router" {
-                onward.entry(name.clone()).or_default().extend(named_in(&entry));
-            }
-            all.entry(name).or_default().extend(named_in(&entry));
-        }
+    for splitter in servers.config_entries::<ServiceSplitter>().await? {
+        add(&mut onward, &splitter.header, splitter.splits.iter().map(|split| &split.service));
     }
+    for resolver in servers.config_entries::<ServiceResolver>().await? {
+        add(&mut onward, &resolver.header, resolver.each_target().map(|target| &target.service));
+        add(&mut onward, &resolver.header, resolver.each_failover().map(|failover| &failover.service));
+    }
+
+    // A router applies only at the start of a chain.
+    let mut all = onward.clone();
+    for router in servers.config_entries::<ServiceRouter>().await? {
+        add(&mut all, &router.header, router.routes.iter().map(|route| &route.destination.service));
+    }
+
     for targets in all.values_mut() {
         let mut pending = Vec::from_iter(targets.iter().cloned());
         while let Some(target) = pending.pop().filter(|_| targets.len() < TARGETS_MAX) {
@@ -35,13 +38,8 @@ pub(super) async fn read(servers: &Servers) -> Result<Targets, ServerError> {
     Ok(all)
 }
 
-fn named_in(entry: &Value) -> impl Iterator<Item = String> {
-    fn items(list: &Value) -> impl Iterator<Item = &Value> {
-        list.as_array().into_iter().flatten()
-    }
-    let routes = items(&entry["Routes"]).map(|route| &route["Destination"]);
-    let failovers = entry["Failover"].as_object().into_iter().flat_map(|by_subset| by_subset.values());
-    let failovers = failovers.flat_map(|failover| items(&failover["Targets"]).chain([failover]));
-    let targets = routes.chain(items(&entry["Splits"])).chain([&entry["Redirect"]]).chain(failovers);
-    targets.filter_map(|it| it["Service"].as_str()).map(str::to_ascii_lowercase)
+fn add<'a>(targets: &mut Targets, entry: &Header, services: impl Iterator<Item = &'a String>) {
+    let named = services.filter(|service| !service.is_empty()).map(|service| service.to_ascii_lowercase());
+
+    targets.entry(entry.name.to_ascii_lowercase()).or_default().extend(named);
 }

@@ -14,6 +14,7 @@ use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::GatewayParametersSpec;
 use lictor_pod::gateway::GatewayKind;
 use lictor_runtime::transport::Boxed;
+use lictor_types::policy::IngressGateway;
 
 use super::workload::{Login, Workload};
 use super::{mesh, objects};
@@ -61,9 +62,8 @@ impl ClassicGateways {
                 None => configure(&mut workload, gateway),
             }
             if *kind == GatewayKind::Ingress {
-                let entry = gateways::stored(pass.servers, Kind::IngressGateway, mesh_name).await?;
-                let ports = entry["Listeners"].as_array().into_iter().flatten().filter_map(|it| it["Port"].as_u64());
-                workload.ports = ports.filter_map(|port| u16::try_from(port).ok()).collect();
+                let entry = pass.servers.config_entry::<IngressGateway>(mesh_name).await?.unwrap_or_default();
+                workload.ports = entry.listeners.iter().flat_map(|listener| u16::try_from(listener.port)).collect();
             }
             if !gateway.is_invalid
                 && let Err(error) = objects::apply(client, &workload).await

@@ -12,6 +12,7 @@ use lictor_pod::gateway::{CHECK, failed_listeners, revision_of};
 use lictor_runtime::Backoff;
 use lictor_types::features;
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::{Header, View};
 use lictor_types::route_table::FOLLOWS_ROUTES_META;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -156,7 +157,7 @@ impl Survey {
         self.names.claims = claims(servers).await?.into_iter().map(|it| (it.service, it.namespace)).collect();
         let providers: Vec<Value> = servers.get("/v1/config/jwt-provider", &[]).await?;
         self.jwt_providers =
-            providers.into_iter().filter_map(|it| Some((it["Name"].as_str()?.to_owned(), it))).collect();
+            providers.into_iter().filter_map(|entry| Some((Header::from_json(&entry).ok()?.name, entry))).collect();
         if has_gateways {
             let mut all: Vec<Intention> = servers.get("/v1/connect/intentions", &[]).await?;
             all.retain(|intention| intention.source_peer.is_none());

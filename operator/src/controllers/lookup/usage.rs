@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use lictor_client::encode_path;
 use lictor_crds::v1alpha1::ConsulDatacenter;
-use lictor_types::intention::AUDIT_SOURCE;
+use lictor_types::intention_rule::is_reserved_name;
 use lictor_types::namespace_wildcard::OWNER_META;
+use lictor_types::policy::{Header, View};
 use lictor_types::{Action, SourceIntention};
 use serde::Deserialize;
 use serde_json::Value;
@@ -45,7 +46,7 @@ impl Intention {
     /// Whether its author has written `service`. A namespace's wildcard is listed with the names that it matches.
     fn names(self, service: &str) -> bool {
         // Audit mode gives every Service of a namespace this source.
-        if self.source_name == AUDIT_SOURCE {
+        if is_reserved_name(&self.source_name) {
             return false;
         }
 
@@ -106,7 +107,8 @@ async fn is_used(servers: &Servers, service: &str) -> Result<bool, ServerError> 
 
     // The operator itself writes the defaults of a service whose port declares a protocol, or whose namespace is permissive.
     let defaults = read(servers, &format!("service-defaults/{}", encode_path(service))).await?;
-    let owner = defaults["Meta"][OWNER_META].as_str().unwrap_or_default();
+    let header = Header::from_json(&defaults).unwrap_or_default();
+    let owner = header.meta.get(OWNER_META).map_or("", String::as_str);
     if !defaults.is_null() && !owner.starts_with(SERVICE_OWNER) && owner != PERMISSIVE_OWNER {
         return Ok(true);
     }
@@ -138,6 +140,7 @@ fn has_string(value: &Value, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use lictor_types::intention::AUDIT_SOURCE;
     use serde_json::json;
 
     use super::*;

@@ -4,12 +4,15 @@
 //! The source is stripped from each entry that is read and added to each that is written, so no other step sees it.
 
 use lictor_crds::policy::{AUDIT, ENFORCE, INTENTIONS_MODE, Kind};
-use lictor_types::intention::{AUDIT_SOURCE, WILDCARD};
+use lictor_types::SourceIntention;
+use lictor_types::intention::WILDCARD;
+use lictor_types::intention_rule::is_reserved_name;
 use lictor_types::namespaced::split;
-use serde_json::{Value, json};
+use lictor_types::policy::SourceList;
+use serde_json::Value;
 
-use super::plan::Entries;
 use super::resource::{Problem, Reason, Resource};
+use super::stored::Entries;
 use super::wildcards::namespace_of;
 
 /// The owner of an entry that exists only for audit mode. No resource has such a name.
@@ -29,29 +32,28 @@ pub(super) fn validate(kind: Kind, mode: Option<&str>, spec: &Value) -> Result<(
         }
         _ if kind != Kind::ServiceIntentions => Ok(()),
         None if sources.is_empty() => Err(Problem::invalid("spec.sources: required, and must not be empty")),
-        _ => match sources.iter().position(|source| is_audit_source(&source["name"])) {
+        _ => match sources.iter().position(|source| source["name"].as_str().is_some_and(is_reserved_name)) {
             Some(at) => Err(Problem::invalid(format!(
-                "spec.sources[{at}].name: {AUDIT_SOURCE:?} is reserved; set the annotation {INTENTIONS_MODE}: {AUDIT}"
+                "spec.sources[{at}].name: {:?} is reserved; set the annotation {INTENTIONS_MODE}: {AUDIT}",
+                source().name
             ))),
             None => Ok(()),
         },
     }
 }
 
-/// Returns a stored intentions entry without the reserved source, if it has that.
-pub(super) fn without_source(entry: &Value) -> Option<Value> {
-    let at = entry["Sources"].as_array()?.iter().position(|source| is_audit_source(&source["Name"]))?;
-    let mut stripped = entry.clone();
-    stripped["Sources"].as_array_mut()?.remove(at);
-    Some(stripped)
+/// Removes the reserved source from a stored entry, and returns whether it was there.
+pub(super) fn remove_source(stored: &mut SourceList) -> bool {
+    let position = stored.sources.iter().position(|source| is_reserved_name(&source.name));
+
+    position.map(|position| stored.sources.remove(position)).is_some()
 }
 
-/// Adds the reserved source to the request that writes an intentions entry.
-pub(super) fn add_source(request: &mut Value) {
-    let description = "Audit mode: calls that match no intention are allowed and counted";
-    if let Some(sources) = request["Sources"].as_array_mut() {
-        sources.push(json!({ "Name": AUDIT_SOURCE, "Action": "deny", "Description": description }));
-    }
+/// The reserved source, as the operator writes it.
+pub(super) fn source() -> SourceIntention {
+    let description = "Audit mode: calls that match no intention are allowed and counted".to_owned();
+
+    SourceIntention { description, ..SourceIntention::audit_mode() }
 }
 
 /// The `Enforced` condition of a ServiceIntentions whose destination the servers have in audit mode.
@@ -74,8 +76,4 @@ pub(super) fn check(resource: &Resource, entries: &Entries) -> Result<(), Proble
          then remove the annotation {INTENTIONS_MODE} from {annotated}"
     );
     Err(Problem::new(Reason::Audit, message))
-}
-
-fn is_audit_source(name: &Value) -> bool {
-    name.as_str().is_some_and(|name| name.eq_ignore_ascii_case(AUDIT_SOURCE))
 }

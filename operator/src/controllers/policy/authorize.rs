@@ -8,10 +8,11 @@ use lictor_crds::v1alpha1::{ConsulDatacenter, Naming, Trust};
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespace_wildcard::NAMESPACE_META;
 use lictor_types::namespaced::{dotted, split};
-use serde_json::Value;
+use lictor_types::policy::{ExportedServices, TerminatingGateway};
 
 use super::enforcement::is_gateway;
 use super::names::shown;
+use super::normalized::view;
 use super::resource::{Problem, Reason, Resource};
 use super::snapshot::{Snapshot, full_name, is_admin};
 use crate::k8s::advice::how_to_join;
@@ -171,13 +172,16 @@ pub(super) fn check_scope(datacenter: &ConsulDatacenter, resource: &Resource) ->
 
 /// A service of another namespace that is exported, or is behind a TerminatingGateway, which would receive its calls.
 fn foreign_link(resource: &Resource) -> Option<String> {
-    let body: Value = resource
-        .body()
-        .filter(|_| matches!(resource.kind, Kind::TerminatingGateway | Kind::ExportedServices))?
-        .parse()
-        .ok()?;
-    let mut names = body["Services"].as_array()?.iter().filter_map(|service| service["Name"].as_str());
-    names.find(|name| split(name).is_none_or(|(namespace, _)| namespace != resource.namespace)).map(str::to_owned)
+    let body = resource.body()?;
+    let names: Vec<String> = match resource.kind {
+        Kind::TerminatingGateway => view::<TerminatingGateway>(body).names().map(str::to_owned).collect(),
+        Kind::ExportedServices => {
+            view::<ExportedServices>(body).services.iter().map(|export| export.name.clone()).collect()
+        }
+        _ => return None,
+    };
+
+    names.into_iter().find(|name| split(name).is_none_or(|(namespace, _)| namespace != resource.namespace))
 }
 
 fn check_spec(datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {

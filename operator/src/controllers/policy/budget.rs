@@ -18,9 +18,9 @@ use lictor_types::intention::WILDCARD;
 pub(crate) use self::cost::Cost;
 use self::ledger::Ledger;
 use super::authorize::Decision;
-use super::plan::Entries;
 use super::resource::{Problem, Reason, Resource, split_id};
 use super::snapshot::is_admin;
+use super::stored::Entries;
 
 const MIB: u64 = 1024 * 1024;
 

@@ -8,8 +8,8 @@ use lictor_types::intention::WILDCARD;
 use lictor_types::namespaced::split;
 
 use super::names::shown;
-use super::plan::Entries;
 use super::resource::{Problem, Reason, Resource};
+use super::stored::Entries;
 use super::wildcards::patterns;
 use super::workloads::{Workloads, target_port};
 use crate::k8s::cache::slices::CachedSlice;

@@ -5,21 +5,18 @@
 
 use lictor_crds::policy::Kind;
 use lictor_peering::PeerSources;
-use lictor_proxy_config::guards::{CLOSED, Guards};
+use lictor_proxy_config::guards::Guards;
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::{
+    CLOSED_EXTENSION, CommonDefaults, EnvoyExtension, JwtProvider, Mesh, MutualTlsMode, Verbatim,
+};
 use lictor_types::{Action, SourceIntention};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::entry::{self, intentions_json, sources_json};
+use super::normalized::{self, IntentionsBody};
 use super::resource::{Desired, Problem};
 use super::salvage::NO_KEYS;
-use super::{guards, mesh_restrictions, peer_sources, wildcards};
-
-const MODE: &str = "MutualTLSMode";
-const KEYS: &str = "JSONWebKeySet";
-/// The fields of a JWT provider that decide which JWTs are valid.
-const JWT_CONDITIONS: [&str; 4] = [KEYS, "Issuer", "Audiences", "ClockSkewSeconds"];
+use super::{entry, guards, mesh_restrictions, wildcards};
 
 /// A normalized entry that stands in for a desired one.
 pub(super) struct Closing {
@@ -72,9 +69,8 @@ impl Closing {
             Kind::ServiceIntentions => {
                 // The servers have accepted the stored sources.
                 let stored = local_sources(stored);
-                let body = entry::with_denied(desired, |source| {
-                    (!source.permissions.is_empty() || source.port_rule().is_some()) && !stored.contains(source)
-                })?;
+                let body =
+                    entry::with_denied(desired, |source| source.rule().action().is_none() && !stored.contains(source))?;
                 Some(Self { body, effect: "the sources that have new permissions or ports are denied" })
             }
             _ => Self::over_budget(kind, name, desired, stored),
@@ -88,33 +84,32 @@ impl Closing {
 
     /// The last good entry, with what restricts more in the desired one.
     fn of_defaults(kind: Kind, name: &str, desired: &str, stored: Option<&str>) -> Option<Self> {
-        let desired: Value = desired.parse().ok()?;
-        let mut body = stored.map_or(Some(json!({})), |stored| stored.parse::<Value>().ok())?;
-        let mut extensions = body["EnvoyExtensions"].as_array().cloned().unwrap_or_default();
-        let was_closed = extensions.iter().any(|extension| extension["Name"] == CLOSED);
-        extensions.retain(|extension| extension["Name"] != CLOSED);
-        body["EnvoyExtensions"] = extensions.clone().into();
+        let is_closed = |extension: &Verbatim<EnvoyExtension>| extension.name == CLOSED_EXTENSION;
+        let mut body: Verbatim<CommonDefaults> = normalized::view(stored.unwrap_or_default());
+        let was_closed = body.envoy_extensions.iter().any(is_closed);
+        body.edit(|body| body.envoy_extensions.retain(|extension| !is_closed(extension)));
 
-        let restrictions = |body: &Value| {
-            let Guards { rate_limits, authorizers, denials, .. } = guards::of(name, body);
+        let restrictions = |body: &str| {
+            let Guards { rate_limits, authorizers, denials, .. } = guards::of(name, &normalized::any_view(kind, body));
             (rate_limits, authorizers, denials)
         };
-        let has_new_guards =
-            restrictions(&desired) != Default::default() && restrictions(&desired) != restrictions(&body);
-        let mode = desired[MODE].as_str().unwrap_or_default();
-        let is_stricter = body[MODE] != mode && (body[MODE] == "permissive" || mode == "strict");
+        let has_new_guards = restrictions(desired) != Default::default()
+            && restrictions(desired) != restrictions(&body.to_value().to_string());
+
+        let CommonDefaults { mutual_tls_mode: mode, envoy_extensions: extensions, .. } = normalized::view(desired);
+        let is_stricter = body.mutual_tls_mode != mode
+            && (body.mutual_tls_mode == MutualTlsMode::Permissive || mode == MutualTlsMode::Strict);
         if is_stricter {
-            body[MODE] = mode.into();
+            body.edit(|body| body.mutual_tls_mode = mode);
         }
 
-        let is_unreadable = desired["EnvoyExtensions"][0]["Name"] == CLOSED;
+        let is_unreadable = extensions.first().is_some_and(is_closed);
         let effect = if has_new_guards && kind == Kind::ProxyDefaults && !is_unreadable {
             // Closing every service of the mesh would do more harm than these, which deny where they cannot apply.
-            body["EnvoyExtensions"] = desired["EnvoyExtensions"].clone();
+            body.edit(|body| body.envoy_extensions = extensions);
             "only its extensions apply"
         } else if has_new_guards {
-            extensions.push(json!({ "Name": CLOSED, "Required": true }));
-            body["EnvoyExtensions"] = extensions.into();
+            body.edit(|body| body.envoy_extensions.push(EnvoyExtension::closed()));
             if kind == Kind::ProxyDefaults {
                 "all calls in the mesh are denied"
             } else {
@@ -128,47 +123,52 @@ impl Closing {
             return None;
         };
 
-        Self::normalized(kind, name, body, effect)
+        Self::normalized(kind, name, body.to_value(), effect)
     }
 
     fn of_mesh(name: &str, desired: &str, stored: Option<&str>) -> Option<Self> {
-        let mut body = stored.map_or(Some(json!({})), |stored| stored.parse::<Value>().ok())?;
-        let before = body.clone();
-        mesh_restrictions::tighten(&mut body, &desired.parse().ok()?);
+        let mut body: Verbatim<Mesh> = normalized::view(stored.unwrap_or_default());
+        body.edit(|body| mesh_restrictions::tighten(body, &normalized::view(desired)));
 
         // A stored entry may be the result of an earlier pass, so the message stays.
-        if stored.is_none() && body == before {
+        if stored.is_none() && body.json().is_empty() {
             return None;
         }
-        Self::normalized(Kind::Mesh, name, body, "only the settings that restrict more than the last good entry apply")
+        let effect = "only the settings that restrict more than the last good entry apply";
+        Self::normalized(Kind::Mesh, name, body.to_value(), effect)
     }
 
     fn of_jwt_provider(name: &str, desired: &str, stored: &str) -> Option<Self> {
-        let (desired, mut body): (Value, Value) = (desired.parse().ok()?, stored.parse().ok()?);
-        if desired[KEYS]["Local"]["JWKS"] == NO_KEYS {
-            body[KEYS] = desired[KEYS].clone();
-            return Self::normalized(Kind::JwtProvider, name, body, "it accepts no JWT");
-        }
+        let desired: JwtProvider = normalized::view(desired);
+        let mut body: Verbatim<JwtProvider> = normalized::view(stored);
 
-        for field in JWT_CONDITIONS {
-            body[field] = desired[field].clone();
-        }
-        Self::normalized(Kind::JwtProvider, name, body, "only its keys, issuer, audiences and clock skew apply")
+        let effect = body.edit(|body| {
+            body.key_set = desired.key_set;
+            if body.key_set.local.jwks == NO_KEYS {
+                return "it accepts no JWT";
+            }
+
+            // With the keys, these decide which JWTs are valid.
+            body.issuer = desired.issuer;
+            body.audiences = desired.audiences;
+            body.clock_skew_seconds = desired.clock_skew_seconds;
+            "only its keys, issuer, audiences and clock skew apply"
+        });
+        Self::normalized(Kind::JwtProvider, name, body.to_value(), effect)
     }
 
-    fn normalized(kind: Kind, name: &str, mut body: Value, effect: &'static str) -> Option<Self> {
-        // The stored form has no empty field.
-        body.as_object_mut()?.retain(|_, value| !value.is_null() && *value != "" && *value != json!([]));
+    fn normalized(kind: Kind, name: &str, body: Value, effect: &'static str) -> Option<Self> {
         Some(Self { body: entry::normalize(kind, name, body, Desired::default()).ok()?.body?, effect })
     }
 
     fn with_unchanged_sources(desired: &str, stored: Option<&str>) -> Option<Self> {
-        let name = desired.parse::<Value>().ok()?["Name"].as_str()?.to_owned();
-        let (mut sources, mut is_restricted) = unchanged(local_sources(Some(desired)), &local_sources(stored));
+        let desired = IntentionsBody::parse(desired);
+        let stored = IntentionsBody::parse(stored.unwrap_or_default());
+        let (mut sources, mut is_restricted) = unchanged(desired.sources, &stored.sources);
 
-        let mut stored_peers = peer_sources::of(stored);
+        let mut stored_peers = stored.peer_sources;
         let mut peers = PeerSources::new();
-        for (peer, of_peer) in peer_sources::of(Some(desired)) {
+        for (peer, of_peer) in desired.peer_sources {
             let (of_peer, restricts) = unchanged(of_peer, &stored_peers.remove(&peer).unwrap_or_default());
             is_restricted |= restricts;
             if !of_peer.is_empty() {
@@ -183,20 +183,19 @@ impl Closing {
         if sources.is_empty() && peers.is_empty() {
             sources.push(SourceIntention::new(WILDCARD, Action::Deny));
         }
-        let body = peer_sources::add(&name, Some(intentions_json(&name, &sources_json(&name, sources))), &peers)?;
+        let body = IntentionsBody { name: desired.name, sources, peer_sources: peers }.into_json()?;
         Some(Self { body, effect: "only the sources that are stored and unchanged may call" })
     }
 }
 
 fn local_sources(body: Option<&str>) -> Vec<SourceIntention> {
-    let entry = body.and_then(|body| body.parse::<Value>().ok()).unwrap_or_default();
-    Vec::<SourceIntention>::deserialize(&entry["Sources"]).unwrap_or_default()
+    IntentionsBody::parse(body.unwrap_or_default()).sources
 }
 
 /// The sources that are both desired and stored, and whether the others restrict anything. In place of the new
 /// restrictions, one wildcard denies.
 fn unchanged(desired: Vec<SourceIntention>, stored: &[SourceIntention]) -> (Vec<SourceIntention>, bool) {
-    let allows_all = |source: &SourceIntention| source.action_of_all() == Some(Action::Allow);
+    let allows_all = |source: &SourceIntention| source.rule().action() == Some(Action::Allow);
     let removes_one = stored.iter().any(|source| !desired.contains(source));
     let (mut sources, new): (Vec<_>, Vec<_>) = desired.into_iter().partition(|source| stored.contains(source));
 

@@ -12,12 +12,14 @@ use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::Naming;
 use lictor_pod::gateway::GatewayKind;
 use lictor_runtime::transport::Boxed;
+use lictor_types::policy::ServiceResolver;
 use lictor_types::route_table::FOLLOWS_ROUTES_META;
 use tokio::time::Instant;
 
 use super::catalog::{self, Instance};
 use super::gateways::{self, Declared};
 use super::names::shown;
+use super::normalized;
 use super::pass::{Job, Pass, Progress};
 use super::plan::ENTRY_KINDS;
 use super::resource::{Problem, Reason, Resource};
@@ -281,8 +283,10 @@ fn has_guards(resource: &Resource) -> bool {
 }
 
 fn names_peer(resource: &Resource) -> bool {
-    let has_target =
-        resource.kind == Kind::ServiceResolver && resource.body().is_some_and(|it| it.contains(r#""Peer":"#));
+    let resolver = resource.body().filter(|_| resource.kind == Kind::ServiceResolver);
+    let resolver = resolver.map(normalized::view::<ServiceResolver>).unwrap_or_default();
+    let has_target = resolver.each_target().any(|target| !target.peer.is_empty());
+
     has_target || resource.desired.as_ref().is_ok_and(|it| !it.peer_sources.is_empty())
 }
 

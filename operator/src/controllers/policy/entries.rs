@@ -26,12 +26,13 @@ use super::outdated_crd;
 use super::owners::OwnerLookup;
 use super::pass::{Job, Pass, Progress, split_rejection};
 use super::permissive::{self, Basis, Permissive};
-use super::plan::{self, Delete, ENTRY_KINDS, Entry, Inputs, Origin, Plan, Stored, Write};
+use super::plan::{self, Delete, ENTRY_KINDS, Entry, Inputs, Origin, Plan, Write};
 use super::protocols::{self, Protocols};
 use super::references::KnownServices;
 use super::registrations;
 use super::resource::{Problem, Resource};
 use super::status::{Outcome, stored_in};
+use super::stored::{self, Stored};
 use super::wildcards;
 use super::workloads::{WorkloadChanges, Workloads};
 use crate::controllers::ReconcileError;
@@ -64,7 +65,7 @@ pub(super) struct Entries {
 /// The entries as last read. Hashes of their JSON spare parsing those that did not change.
 #[derive(Default)]
 struct EntryCache {
-    entries: plan::Entries,
+    entries: stored::Entries,
     /// The hash of each kind's list, and the name for the hash of each entry.
     hashes: BTreeMap<Kind, (u64, BTreeMap<u64, String>)>,
 }
@@ -486,7 +487,7 @@ async fn put(
     entry: &Entry,
     user: &User,
 ) -> Result<Option<Result<(), Problem>>, ServerError> {
-    let request = plan::request(pass.datacenter, write, entry);
+    let request = stored::request(pass.datacenter, write, entry);
     let cas = write.cas.to_string();
     Ok(match split_rejection(pass.servers.put("/v1/config", &user.query(&[("cas", &cas)]), &request).await)? {
         Ok(applied) if applied != true => None,

@@ -5,17 +5,20 @@ use std::cmp::Reverse;
 use lictor_crds::policy::Kind;
 use lictor_types::address_table::ALWAYS_ACCEPT_CONNECTIONS;
 use lictor_types::direct_ports::INBOUND_PORT_ONLY;
-use lictor_types::intention::{IntentionPermission, WILDCARD, precedence};
+use lictor_types::intention::{WILDCARD, precedence};
 use lictor_types::intention_jwt::{self, JwtRequirement};
-use lictor_types::intention_ports::{self, PortSelector};
-use lictor_types::{Action, ConfigEntry, ConfigKind, SourceIntention};
+use lictor_types::intention_ports::PortSelector;
+use lictor_types::intention_rule::Rule;
+use lictor_types::policy::{Body, FailoverMode, FailoverPolicy, MutualTlsMode, ServiceDefaults, Verbatim};
+use lictor_types::{ConfigEntry, SourceIntention};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::peer_sources;
+use super::normalized::{self, IntentionsBody};
 use super::resource::{Desired, Problem};
 use super::translate::WITHHELD;
 use super::wildcards::namespace_of;
+use super::{external_auth, guards};
 
 /// The only `envoy_*` key of a proxy's configuration that sidecars read too.
 const METRICS_ADDRESS: &str = "envoy_prometheus_bind_addr";
@@ -37,53 +40,75 @@ pub(super) fn normalize(kind: Kind, name: &str, mut body: Value, mut desired: De
         }
     }
     if matches!(kind, Kind::ServiceDefaults | Kind::ProxyDefaults) {
-        super::guards::normalize(name, &mut body, &mut desired)?;
+        external_auth::replace(name, &mut body)?;
     }
     if kind == Kind::TerminatingGateway {
         super::gateways::take_pods(name, &mut body, &mut desired)?;
     }
-    if kind == Kind::ServiceDefaults && body["Destination"]["Addresses"].as_array().is_some_and(|it| !it.is_empty()) {
-        desired.recent_field = Some("spec.destination".to_owned());
-    }
-    let failovers = body["Failover"].as_object().into_iter().flatten();
-    let policies = failovers.map(|(subset, failover)| (format!("failover[{subset}].policy"), &failover["Policy"]));
-    let policies = policies.chain([("failoverPolicy".to_owned(), &body["FailoverPolicy"])]);
-    let by_locality = policies.filter(|(_, policy)| policy["Mode"] == "order-by-locality");
-    desired.unenforced.extend(by_locality.map(|(path, _)| format!("spec.{path}.mode")));
-    desired.http_field = match kind {
-        Kind::ServiceRouter => Some("spec.routes".to_owned()),
-        Kind::ServiceSplitter => Some("spec.splits".to_owned()),
-        Kind::ServiceResolver => Some("spec".to_owned()),
-        _ => None,
-    };
-    desired.needs_mesh = desired.http_field.is_some() || desired.has_guards || body["MutualTLSMode"] == "strict";
+
     body["Name"] = name.into();
-    let entry = parse(kind, &body).and_then(|entry| entry.admit().map(|()| entry));
-    let entry = entry.map_err(|problem| Problem::invalid(format!("spec: {}", problem.trim())))?;
+    let invalid = |problem: &str| Problem::invalid(format!("spec: {}", problem.trim()));
+    let entry =
+        parse(kind, &body).and_then(|entry| entry.admit().map(|()| entry)).map_err(|problem| invalid(&problem))?;
+    let view = entry.decode_body().map_err(|error| invalid(&error.to_string()))?;
+
+    guards::note(&guards::of(name, &view), &mut desired);
+    note_effects(&view, &mut desired);
     Ok(Desired { body: Some(json_of(&entry)), ..desired })
 }
 
-/// The normalized form of an entry that the servers returned, or `None` if this release cannot parse it.
-pub(super) fn normalize_stored(kind: Kind, stored: &Value) -> Option<String> {
-    if kind != Kind::ServiceIntentions {
-        return parse(kind, stored).ok().map(|entry| json_of(&entry));
+/// Notes what a valid entry needs in order to have its effect, and what has none.
+fn note_effects(view: &Body, desired: &mut Desired) {
+    let is_by_locality = |policy: &Option<Verbatim<FailoverPolicy>>| {
+        policy.as_ref().is_some_and(|policy| policy.mode == FailoverMode::OrderByLocality)
+    };
+    let mut is_strict = false;
+
+    match view {
+        Body::ServiceDefaults(defaults) => {
+            is_strict = defaults.mutual_tls_mode == MutualTlsMode::Strict;
+            if defaults.destination.as_ref().is_some_and(|destination| !destination.addresses.is_empty()) {
+                desired.recent_field = Some("spec.destination".to_owned());
+            }
+        }
+        Body::ProxyDefaults(defaults) => {
+            is_strict = defaults.mutual_tls_mode == MutualTlsMode::Strict;
+            if is_by_locality(&defaults.failover_policy) {
+                desired.unenforced.push("spec.failoverPolicy.mode".to_owned());
+            }
+        }
+        Body::ServiceRouter(_) => desired.http_field = Some("spec.routes".to_owned()),
+        Body::ServiceSplitter(_) => desired.http_field = Some("spec.splits".to_owned()),
+        Body::ServiceResolver(resolver) => {
+            desired.http_field = Some("spec".to_owned());
+            let by_locality =
+                resolver.failover.iter().flatten().filter(|(_, failover)| is_by_locality(&failover.policy));
+            desired.unenforced.extend(by_locality.map(|(subset, _)| format!("spec.failover[{subset}].policy.mode")));
+        }
+        _ => {}
     }
-    let (sources, peers) = peer_sources::split(&stored["Sources"])?;
-    let name = stored["Name"].as_str()?;
-    peer_sources::add(name, Some(intentions_json(name, &sources_json(name, sources))), &peers)
+
+    desired.needs_mesh = desired.http_field.is_some() || desired.has_guards || is_strict;
+}
+
+/// The normalized form of an entry that the servers returned, or `None` if this release cannot parse it. Intentions have
+/// [`IntentionsBody::from_api`] instead.
+pub(super) fn normalize_stored(kind: Kind, stored: &Value) -> Option<String> {
+    parse(kind, stored).ok().map(|entry| json_of(&entry))
 }
 
 /// The normalized defaults of the service `name`: `written`, if any, with `protocol` unless it sets one.
 pub(super) fn with_protocol(name: &str, written: Option<&str>, protocol: &str) -> Option<String> {
-    let mut body = written.map_or(Some(json!({ "Name": name })), |written| written.parse().ok())?;
-    if body["Protocol"].as_str().is_none_or(str::is_empty) {
-        body["Protocol"] = protocol.into();
+    let mut defaults: Verbatim<ServiceDefaults> = normalized::view(written.unwrap_or_default());
+    if defaults.protocol.is_empty() {
+        defaults.edit(|defaults| defaults.protocol = protocol.to_owned());
     }
-    normalize(Kind::ServiceDefaults, name, body, Desired::default()).ok()?.body
+
+    normalize(Kind::ServiceDefaults, name, defaults.to_value(), Desired::default()).ok()?.body
 }
 
 fn parse(kind: Kind, written: &Value) -> Result<ConfigEntry, String> {
-    ConfigEntry::parse(kind.entry_kind().unwrap_or_default().parse::<ConfigKind>()?, written)
+    ConfigEntry::parse(normalized::config_kind(kind)?, written)
 }
 
 fn json_of(entry: &ConfigEntry) -> String {
@@ -119,7 +144,7 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
     let mut add = |at: usize, written: &mut Value, desired: &mut Desired| {
         let path = format!("spec.sources[{at}]");
         check_wildcard(written["Name"].as_str().unwrap_or_default(), &format!("{path}.name"), is_namespaced)?;
-        let peer = peer_sources::take_peer(written);
+        let peer = take_peer(written);
         if peer.as_ref().is_some_and(|peer| !lictor_peering::names::is_label(peer)) {
             return Err(Problem::invalid(format!("{path}.peer: must be the name of one peer, in lower case")));
         }
@@ -127,7 +152,7 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
         if !names.insert((peer.clone(), source.name.to_ascii_lowercase())) {
             return Err(Problem::invalid(format!("{path}.name: {:?} is listed twice", source.name)));
         }
-        if destination.ends_with(WILDCARD) && !source.all_permissions().is_empty() {
+        if destination.ends_with(WILDCARD) && !source.rule().permissions().is_empty() {
             return Err(Problem::invalid(format!("{path}.permissions: not allowed with the destination \"*\"")));
         }
         if !source.permissions.is_empty() {
@@ -157,30 +182,28 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
 /// Normalized intentions in which each source that needs a JWT denies, or `None` if none does. The servers refuse a JWT
 /// requirement for a service that is not HTTP, and its earlier intentions must not stay.
 pub(super) fn with_jwt_denied(body: &str) -> Option<String> {
-    let needs_jwt = |permission: &IntentionPermission| !intention_jwt::split(&permission.http).1.is_empty();
-    with_denied(body, |source| source.permissions.iter().any(needs_jwt))
+    with_denied(body, |source| {
+        let rule = source.rule();
+        matches!(rule, Rule::Permissions(_)) && rule.jwts().next().is_some()
+    })
 }
 
 /// Normalized intentions in which each selected source denies, or `None` if none is selected.
 pub(super) fn with_denied(body: &str, is_selected: impl Fn(&SourceIntention) -> bool) -> Option<String> {
-    let mut peers = peer_sources::of(Some(body));
-    let body: Value = body.parse().ok()?;
-    let name = body["Name"].as_str()?;
-    let mut sources = Vec::<SourceIntention>::deserialize(&body["Sources"]).ok()?;
+    let mut body = IntentionsBody::parse(body);
 
-    let all = sources.iter_mut().chain(peers.values_mut().flatten());
-    let mut selected = all.filter(|source| is_selected(source)).peekable();
-    selected.peek()?;
-    for source in selected {
-        deny(source);
+    let mut has_denied = false;
+    for source in body.all_sources().filter(|source| is_selected(source)) {
+        source.deny_all();
+        has_denied = true;
     }
 
-    peer_sources::add(name, Some(intentions_json(name, &sources_json(name, sources))), &peers)
+    if has_denied { body.into_json() } else { None }
 }
 
-fn deny(source: &mut SourceIntention) {
-    (source.action, source.permissions) = (Action::Deny, Vec::new());
-    source.own_meta.remove(intention_ports::META_KEY);
+/// Removes the `Peer` of a source.
+fn take_peer(source: &mut Value) -> Option<String> {
+    source.as_object_mut()?.remove("Peer")?.as_str().filter(|peer| !peer.is_empty()).map(str::to_owned)
 }
 
 /// Removes the ports of a source.
@@ -231,7 +254,7 @@ fn source(
         if !is_to_wildcard && intention_jwt::require(&mut source, of_entry, &of_permissions).is_ok() {
             desired.recent_field.get_or_insert(field);
         } else {
-            deny(&mut source);
+            source.deny_all();
             ports.clear();
             if !desired.unenforced.contains(&field) {
                 desired.unenforced.push(field);

@@ -12,19 +12,20 @@ use lictor_client::encode_path;
 use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::{ClassicGateway, ConsulDatacenter, GatewayParametersSpec, Naming};
 use lictor_pod::gateway::GatewayKind;
+use lictor_types::namespace_wildcard::OWNER_META;
 use lictor_types::namespaced;
+use lictor_types::policy::TerminatingGateway;
 use serde_json::{Map, Value, json};
 
 use super::authorize::{Owners, authorize};
 use super::owners::claims;
 use super::pass::Pass;
-use super::plan::OWNER;
 use super::resource::{Desired, Problem, split_id};
 use super::snapshot::is_admin;
 use crate::controllers::ReconcileError;
 use crate::k8s::cluster;
 use crate::k8s::names::Names;
-use crate::servers::{ServerError, Servers};
+use crate::servers::ServerError;
 
 pub(crate) const GATEWAY_KINDS: &[Kind] = &[Kind::IngressGateway, Kind::TerminatingGateway];
 /// The fields of a `deployment` that are those of a pod's spec.
@@ -200,21 +201,13 @@ pub(super) fn declarations<'a>(pass: &Pass<'a>) -> Declarations<'a> {
     Declarations { gateways, is_complete }
 }
 
-/// A stored entry; null if there is none.
-pub(crate) async fn stored(servers: &Servers, kind: Kind, name: &str) -> Result<Value, ServerError> {
-    let path = format!("/v1/config/{}/{}", kind.entry_kind().unwrap_or_default(), encode_path(name));
-    match servers.get(&path, &[]).await {
-        Err(ServerError::Refused { status: 404, .. }) => Ok(Value::Null),
-        entry => entry,
-    }
-}
-
 /// The services that the terminating gateway `mesh_name` stands for, with its wildcard expanded.
 pub(super) async fn links(pass: &Pass<'_>, mesh_name: &str) -> Result<Links, ServerError> {
-    let entry = stored(pass.servers, Kind::TerminatingGateway, mesh_name).await?;
-    let listed = entry["Services"].as_array().into_iter().flatten().filter_map(|it| it["Name"].as_str());
-    let mut names: BTreeSet<String> = listed.map(str::to_ascii_lowercase).collect();
-    let tenant = entry["Meta"][OWNER].as_str().map(|id| split_id(id).0).filter(|it| !is_admin(pass.datacenter, it));
+    let entry = pass.servers.config_entry::<TerminatingGateway>(mesh_name).await?.unwrap_or_default();
+    let mut names: BTreeSet<String> = entry.names().map(str::to_ascii_lowercase).collect();
+
+    let namespace = entry.header.meta.get(OWNER_META).map(|id| split_id(id).0);
+    let tenant = namespace.filter(|namespace| !is_admin(pass.datacenter, namespace));
     if let Some(tenant) = tenant {
         let claims = claims(pass.servers).await?;
         let is_own = |name: &String| {

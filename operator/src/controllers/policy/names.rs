@@ -4,7 +4,8 @@
 //! name `NAMESPACE_*`, which [`super::wildcards`] expands.
 
 use lictor_crds::policy::{Fields, Handling, Kind, NO_NAMESPACE, Shape};
-use lictor_types::intention::{AUDIT_SOURCE, WILDCARD};
+use lictor_types::intention::WILDCARD;
+use lictor_types::intention_rule::is_reserved_name;
 use lictor_types::namespace_wildcard::NAMESPACE_META;
 use lictor_types::namespaced::{dotted, join};
 use serde_json::{Map, Value};
@@ -191,7 +192,7 @@ pub(super) fn shown(mesh_name: &str, is_namespaced: bool) -> String {
 fn separate<'a>(name: &'a str, namespace: &'a str) -> Result<(&'a str, &'a str), String> {
     match name.split_once('.') {
         // The name of a service outside Kubernetes may have dots, and the source of audit mode is no service.
-        _ if namespace == NO_NAMESPACE || name == AUDIT_SOURCE => Ok((name, namespace)),
+        _ if namespace == NO_NAMESPACE || is_reserved_name(name) => Ok((name, namespace)),
         None | Some(("", _) | (_, "")) => Ok((name, namespace)),
         Some((short, suffix)) if namespace.is_empty() || namespace == suffix => Ok((short, suffix)),
         Some((_, suffix)) => {

@@ -4,11 +4,10 @@
 
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_peering::PeerSources;
-use lictor_types::SourceIntention;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::entry::{intentions_json, sources_json};
+use super::normalized::IntentionsBody;
 use super::resource::{Problem, Reason, Resource};
 
 const KEY: &str = "PeerSources";
@@ -30,22 +29,6 @@ pub(super) fn check(datacenter: &ConsulDatacenter, resource: &Resource) -> Resul
     Ok(())
 }
 
-/// Removes the `Peer` of a source.
-pub(super) fn take_peer(source: &mut Value) -> Option<String> {
-    source.as_object_mut()?.remove("Peer")?.as_str().filter(|peer| !peer.is_empty()).map(str::to_owned)
-}
-
-/// Splits the `Sources` of the HTTP API into the local ones and the others.
-pub(super) fn split(sources: &Value) -> Option<(Vec<SourceIntention>, PeerSources)> {
-    let mut local = Vec::new();
-    let mut peers = PeerSources::new();
-    for mut source in sources.as_array()?.iter().cloned() {
-        let list = take_peer(&mut source).map_or(&mut local, |peer| peers.entry(peer).or_default());
-        list.push(SourceIntention::deserialize(&source).ok()?);
-    }
-    Some((local, peers))
-}
-
 /// Adds `peers` to the normalized entry `local`.
 pub(super) fn add(destination: &str, local: Option<String>, peers: &PeerSources) -> Option<String> {
     if peers.is_empty() {
@@ -60,18 +43,6 @@ pub(super) fn add(destination: &str, local: Option<String>, peers: &PeerSources)
 
 /// Those of a normalized entry.
 pub(super) fn of(entry: Option<&str>) -> PeerSources {
-    let entry = entry.filter(|it| it.contains(KEY)).and_then(|it| it.parse::<Value>().ok()).unwrap_or_default();
-    PeerSources::deserialize(&entry[KEY]).unwrap_or_default()
-}
-
-/// Moves those of a normalized entry to its `Sources`, as the HTTP API has them.
-pub(super) fn flatten(entry: &mut Value) {
-    let Some(Value::Object(peers)) = entry.as_object_mut().and_then(|fields| fields.remove(KEY)) else { return };
-    let Some(all) = entry["Sources"].as_array_mut() else { return };
-    for (peer, mut sources) in peers {
-        for source in sources.as_array_mut().into_iter().flatten() {
-            source["Peer"] = json!(peer);
-            all.push(source.take());
-        }
-    }
+    // The usual case needs no parsing.
+    entry.filter(|entry| entry.contains(KEY)).map(|entry| IntentionsBody::parse(entry).peer_sources).unwrap_or_default()
 }

@@ -8,10 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use lictor_crds::policy::{Kind, MTLS_MODE, PERMISSIVE};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Trust};
 use lictor_types::permissive::ENABLING_META;
-use serde_json::{Value, json};
+use lictor_types::policy::{CommonDefaults, Mesh, MutualTlsMode, Verbatim};
+use serde_json::json;
 
-use super::plan::{Entries, Entry, Inputs, Origin, Plan};
+use super::normalized;
+use super::plan::{Entry, Inputs, Origin, Plan};
 use super::snapshot::{Snapshot, is_admin};
+use super::stored::Entries;
 
 /// The owner of an entry that exists only for this mode. No resource has such a name.
 pub(crate) const PERMISSIVE_OWNER: &str = "Permissive namespace";
@@ -21,7 +24,6 @@ pub(super) const NOT_APPLIED: &str = "PermissiveNotApplied";
 pub(super) const MESH_FIELD: &str = "allowEnablingPermissiveMutualTLS";
 
 const KIND: Kind = Kind::ServiceDefaults;
-const MODE: &str = "MutualTLSMode";
 
 /// Why the servers accept a permissive entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,28 +46,26 @@ impl Permissive {
     }
 }
 
-/// Returns a stored entry without the mode, and its basis, if the mode comes from the annotation.
-pub(super) fn without_mode(entry: &Value) -> Option<(Value, Basis)> {
-    let meta = &entry["Meta"];
-    if meta[MTLS_MODE] != PERMISSIVE || entry[MODE] != PERMISSIVE {
+/// Removes the mode from a stored entry with this `meta`, if it comes from the annotation. Returns its basis.
+pub(super) fn remove_mode(entry: &mut Verbatim<CommonDefaults>, meta: &BTreeMap<String, String>) -> Option<Basis> {
+    if meta.get(MTLS_MODE).is_none_or(|mode| mode != PERMISSIVE) || entry.mutual_tls_mode != MutualTlsMode::Permissive {
         return None;
     }
 
-    let mut stripped = entry.clone();
-    stripped.as_object_mut()?.remove(MODE);
-    Some((stripped, if meta[ENABLING_META].is_null() { Basis::Mesh } else { Basis::Exempt }))
+    entry.edit(|entry| entry.mutual_tls_mode = MutualTlsMode::Unset);
+    Some(if meta.contains_key(ENABLING_META) { Basis::Exempt } else { Basis::Mesh })
 }
 
-/// Adds the mode to the request that writes an entry, unless the entry has its own.
-pub(super) fn add_mode(request: &mut Value, basis: Basis) {
-    if request[MODE].as_str().is_some_and(|own| !own.is_empty()) {
+/// Adds the mode to an entry that is to be written with this `meta`, unless the entry has its own.
+pub(super) fn add_mode(entry: &mut Verbatim<CommonDefaults>, meta: &mut BTreeMap<String, String>, basis: Basis) {
+    if entry.mutual_tls_mode.is_set() {
         return;
     }
 
-    request[MODE] = PERMISSIVE.into();
-    request["Meta"][MTLS_MODE] = PERMISSIVE.into();
+    entry.edit(|entry| entry.mutual_tls_mode = MutualTlsMode::Permissive);
+    meta.insert(MTLS_MODE.into(), PERMISSIVE.into());
     if basis == Basis::Exempt {
-        request["Meta"][ENABLING_META] = "true".into();
+        meta.insert(ENABLING_META.into(), "true".into());
     }
 }
 
@@ -93,8 +93,9 @@ pub(super) fn has_exempt_entry(entries: &Entries) -> bool {
 
 /// Whether the stored `mesh` entry allows the mode.
 pub(super) fn is_allowed_by_mesh(entries: &Entries) -> bool {
-    let bodies = entries.get(&Kind::Mesh).into_iter().flat_map(BTreeMap::values).filter_map(|mesh| mesh.body.as_ref());
-    bodies.filter_map(|body| body.parse::<Value>().ok()).any(|mesh| mesh["AllowEnablingPermissiveMutualTLS"] == true)
+    let mut bodies =
+        entries.get(&Kind::Mesh).into_iter().flat_map(BTreeMap::values).filter_map(|mesh| mesh.body.as_ref());
+    bodies.any(|body| normalized::view::<Mesh>(body).allow_enabling_permissive_mutual_tls)
 }
 
 /// Adds or removes the mode. An entry that was written through the API stays as it is.

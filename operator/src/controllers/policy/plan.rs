@@ -5,13 +5,11 @@ use std::sync::Arc;
 
 use lictor_crds::policy::{AUDIT, Kind};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming};
-use lictor_types::namespace_wildcard::{ENABLING_META, OWNER_META};
 use lictor_types::namespaced::{dotted, split};
-use serde_json::{Value, json};
 
-use super::audit::{self, AUDIT_OWNER};
+use super::audit::AUDIT_OWNER;
 use super::authorize::{Decision, Owners, authorize, check_scope};
-use super::budget::{self, Cost};
+use super::budget;
 use super::closing::Closing;
 use super::entry;
 use super::intentions::Intentions;
@@ -21,6 +19,7 @@ use super::protocols::{Declared, Protocols};
 use super::resource::{MIGRATE_ENTRY, Problem, Reason, Resource};
 use super::snapshot::{OwnerState, Snapshot};
 use super::status::stored_in;
+use super::stored::{Entries, Stored};
 use super::wildcards::{Sources, in_namespace, namespace_of};
 use crate::k8s::cache::CachedService;
 use crate::k8s::cluster;
@@ -28,37 +27,8 @@ use crate::k8s::cluster;
 /// The kinds that become config entries.
 pub(crate) const ENTRY_KINDS: &[Kind] = Kind::ALL.split_at(11).0;
 
-/// The meta key with the datacenter whose operator wrote an entry. consul-k8s writes it too.
-const SOURCE_DATACENTER: &str = "consul.hashicorp.com/source-datacenter";
-/// The meta key with the resource that an entry comes from.
-pub(super) const OWNER: &str = OWNER_META;
 /// Precedes `namespace/name` in the owner of an entry that comes from a Service's port.
 pub(crate) const SERVICE_OWNER: &str = "Service ";
-
-/// A config entry on the servers.
-#[derive(Clone, Debug)]
-pub(super) struct Stored {
-    pub name: String,
-    pub modify_index: u64,
-    source: Option<String>,
-    owner: Option<String>,
-    /// The normalized body, if this release can parse it.
-    pub body: Option<String>,
-    /// Its `MutualTLSMode`, if it sets one.
-    pub is_permissive: Option<bool>,
-    /// Set if that mode comes from the annotation of its namespace. `body` then omits it.
-    pub permissive_basis: Option<Basis>,
-    /// Whether it sets a protocol that is based on HTTP.
-    pub is_http: bool,
-    /// Whether it has the source of audit mode, which `body` omits.
-    pub is_audited: bool,
-    /// Whether it may have `NAMESPACE_*`, which shows that all servers can store that.
-    pub may_have_patterns: bool,
-    pub cost: Cost,
-}
-
-/// The stored entries, by kind and lower-case name.
-pub(super) type Entries = BTreeMap<Kind, BTreeMap<String, Stored>>;
 
 /// What a plan is made from.
 #[derive(Clone, Copy)]
@@ -150,34 +120,6 @@ pub(super) struct Delete<'a> {
     pub owner_state: OwnerState,
 }
 
-impl Stored {
-    pub(super) fn parse(kind: Kind, entry: &Value) -> Self {
-        let meta = |key: &str| entry["Meta"][key].as_str().map(str::to_owned);
-        let stripped = audit::without_source(entry);
-        let (without_mode, permissive_basis) = permissive::without_mode(entry).unzip();
-        let body = entry::normalize_stored(kind, stripped.as_ref().or(without_mode.as_ref()).unwrap_or(entry));
-        Self {
-            // A `mesh` entry has no name.
-            name: entry["Name"].as_str().or(kind.fixed_name()).unwrap_or_default().to_owned(),
-            modify_index: entry["ModifyIndex"].as_u64().unwrap_or_default(),
-            source: meta(SOURCE_DATACENTER),
-            owner: meta(OWNER),
-            cost: Cost::estimate(kind, body.as_deref().unwrap_or_default()),
-            body,
-            is_http: matches!(entry["Protocol"].as_str(), Some("http" | "http2" | "grpc")),
-            is_audited: stripped.is_some(),
-            permissive_basis,
-            may_have_patterns: meta(ENABLING_META).is_some(),
-            is_permissive: entry["MutualTLSMode"].as_str().filter(|it| !it.is_empty()).map(|it| it == "permissive"),
-        }
-    }
-
-    /// The resource that wrote the entry, if the operator of `datacenter` did.
-    pub(super) fn owner_in(&self, datacenter: &ConsulDatacenter) -> Option<&str> {
-        self.owner.as_deref().filter(|_| self.source.as_ref() == Some(&datacenter.spec.datacenter))
-    }
-}
-
 /// Plans a pass.
 pub(super) fn plan(inputs: Inputs<'_>) -> Plan<'_> {
     let Inputs { snapshot, datacenter, owners, services, .. } = inputs;
@@ -219,30 +161,6 @@ pub(super) fn plan(inputs: Inputs<'_>) -> Plan<'_> {
     planner.add_audit_mode(&audited);
     permissive::complete(&mut planner.plan, inputs);
     planner.plan
-}
-
-/// The request body that writes an entry.
-pub(super) fn request(datacenter: &ConsulDatacenter, write: &Write<'_>, entry: &Entry) -> Value {
-    let mut request: Value = entry.body.parse().unwrap_or_default();
-    request["Kind"] = json!(write.kind.entry_kind());
-    peer_sources::flatten(&mut request);
-    if write.is_audited {
-        audit::add_source(&mut request);
-    }
-    request["Meta"] = json!({
-        "external-source": "kubernetes",
-        SOURCE_DATACENTER: datacenter.spec.datacenter,
-        OWNER: entry.owner,
-    });
-    if let Some(basis) = write.permissive_basis {
-        permissive::add_mode(&mut request, basis);
-    }
-    let is_pattern = |it: &Value| it["Name"].as_str().and_then(namespace_of).is_some();
-    let has_pattern = is_pattern(&request) || request["Sources"].as_array().is_some_and(|it| it.iter().any(is_pattern));
-    if write.kind == Kind::ServiceIntentions && has_pattern {
-        request["Meta"][ENABLING_META] = "true".into();
-    }
-    request
 }
 
 impl<'a> Inputs<'a> {

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use lictor_crds::policy::Kind;
+use lictor_types::config_entry::PROXY_DEFAULTS_NAME;
 use lictor_types::intention::WILDCARD;
 use lictor_types::intention_ports::{DeclaredPorts, NameError, PortRule, PortSelector};
-use serde_json::Value;
+use lictor_types::policy::ServiceDefaults;
 
 use super::references::KnownServices;
 use super::resource::{Problem, Reason, Resource};
@@ -159,13 +160,9 @@ fn check_authorized_ports(field: &str, rule: &PortRule, receiver: &Receiver<'_>)
 
 /// Whether the stored entries give the main port of `service` an HTTP protocol.
 fn has_http_protocol(service: &str, known: &KnownServices<'_>) -> bool {
-    let protocol = |kind: Kind, name: &str, pointer: &str| {
-        let entry: Value = known.entries.get(&kind)?.get(name)?.body.as_deref()?.parse().ok()?;
-        entry.pointer(pointer)?.as_str().filter(|protocol| !protocol.is_empty()).map(str::to_ascii_lowercase)
-    };
+    let own: ServiceDefaults = known.stored(Kind::ServiceDefaults, service);
 
-    protocol(Kind::ServiceDefaults, service, "/Protocol")
-        .or_else(|| protocol(Kind::ProxyDefaults, "global", "/Config/protocol"))
+    own.protocol_or(&known.stored(Kind::ProxyDefaults, PROXY_DEFAULTS_NAME))
         .is_some_and(|protocol| lictor_proxy_config::Protocol::named(&protocol).is_http())
 }
 

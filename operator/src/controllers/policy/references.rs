@@ -5,15 +5,17 @@ use std::sync::Arc;
 
 use lictor_crds::policy::Kind;
 use lictor_proxy_config::guards::Guards;
+use lictor_types::config_entry::PROXY_DEFAULTS_NAME;
 use lictor_types::intention::WILDCARD;
+use lictor_types::intention_rule::{self, Rule};
 use lictor_types::namespaced::split;
-use lictor_types::{SourceIntention, intention_jwt};
-use serde::Deserialize;
-use serde_json::Value;
+use lictor_types::policy::{Body, Header, KindView, ServiceDefaults};
+use lictor_types::{Action, SourceIntention};
 
 use super::names::shown;
-use super::plan::Entries;
+use super::normalized::{self, IntentionsBody};
 use super::resource::{Problem, Reason, Resource};
+use super::stored::Entries;
 use super::workloads::Workloads;
 use crate::k8s::cache::{CachedNamespace, CachedPod, CachedService};
 
@@ -52,82 +54,95 @@ pub(super) struct KnownServices<'a> {
 
 /// The references in the normalized entry `body`. Those to other datacenters and to peers are left out.
 pub(super) fn find(kind: Kind, body: &str, is_restricting: bool) -> Vec<Reference> {
-    let entry: Value = body.parse().unwrap_or_default();
-    let mut named: Vec<(&Value, Role)> = Vec::new();
+    let mut references = Vec::new();
+    let mut add = |name: &str, role: Role| {
+        if !name.is_empty() && name != WILDCARD {
+            references.push(Reference { service: name.to_ascii_lowercase(), role });
+        }
+    };
+
     match kind {
-        Kind::ServiceDefaults if is_restricting => named.push((&entry["Name"], Role::Guarded)),
+        Kind::ServiceDefaults if is_restricting => add(&normalized::view::<Header>(body).name, Role::Guarded),
         Kind::ServiceIntentions => {
-            named.push((&entry["Name"], Role::Guarded));
+            let IntentionsBody { name, sources, .. } = IntentionsBody::parse(body);
+            add(&name, Role::Guarded);
             // An allow for a caller that does not run, such as a CronJob between its runs, is usual and opens nothing.
-            let denies =
-                |source: &&Value| items(&source["Permissions"]).chain([*source]).any(|rule| rule["Action"] == "deny");
-            named.extend(items(&entry["Sources"]).filter(denies).map(|source| (&source["Name"], Role::Caller)));
+            for source in sources.iter().filter(|source| has_denial(source)) {
+                add(&source.name, Role::Caller);
+            }
         }
         Kind::ServiceRouter | Kind::ServiceSplitter | Kind::ServiceResolver => {
-            named.extend(local_targets(&entry).map(|target| (&target["Service"], Role::Target)));
-            if keeps_calls(kind, &entry) {
-                named.push((&entry["Name"], Role::Remainder(kind)));
+            let name = normalized::view::<Header>(body).name;
+            let view = normalized::any_view(kind, body);
+            for target in local_targets(&view) {
+                add(target, Role::Target);
+            }
+            if keeps_calls(&name, &view) {
+                add(&name, Role::Remainder(kind));
             }
         }
         _ => {}
     }
 
-    let reference = |(name, role): (&Value, Role)| {
-        let name = name.as_str().filter(|name| !name.is_empty() && *name != WILDCARD)?;
-        Some(Reference { service: name.to_ascii_lowercase(), role })
-    };
-    named.into_iter().filter_map(reference).collect()
+    references
 }
 
-/// Whether some calls go on to the service that `entry` is named after, which is therefore no virtual one.
-fn keeps_calls(kind: Kind, entry: &Value) -> bool {
-    let is_own =
-        |target: &Value| target["Service"].as_str().is_none_or(|name| name.is_empty() || entry["Name"] == name);
-    let matches_all = |route: &Value| {
-        let mut conditions = route["Match"]["HTTP"].as_object().into_iter().flatten();
-        conditions.all(|(field, value)| field == "CaseInsensitive" || (field == "PathPrefix" && value == "/"))
-    };
-
-    match kind {
-        Kind::ServiceRouter => {
-            !items(&entry["Routes"]).any(matches_all)
-                || items(&entry["Routes"]).any(|route| is_own(&route["Destination"]))
-        }
-        Kind::ServiceSplitter => {
-            items(&entry["Splits"]).any(|split| is_own(split) && split["Weight"].as_f64() > Some(0.0))
-        }
-        _ => entry["Redirect"].is_null() && entry["Failover"].is_null(),
+fn has_denial(source: &SourceIntention) -> bool {
+    match source.rule() {
+        Rule::Permissions(permissions) => permissions.iter().any(|permission| permission.action == Action::Deny),
+        rule => rule.action() == Some(Action::Deny),
     }
 }
 
-fn local_targets(entry: &Value) -> impl Iterator<Item = &Value> {
-    let routes = items(&entry["Routes"]).map(|route| &route["Destination"]);
-    let splits = items(&entry["Splits"]).filter(|split| split["Weight"].as_f64() > Some(0.0));
-    let failovers = entry["Failover"].as_object().into_iter().flat_map(|by_subset| by_subset.values());
-    let failovers = failovers.flat_map(|failover| items(&failover["Targets"]).chain([failover]));
+/// Whether some calls go on to the service `name` of the entry, which is therefore no virtual one.
+fn keeps_calls(name: &str, view: &Body) -> bool {
+    let is_own = |service: &str| service.is_empty() || service == name;
 
-    let is_local = |target: &&Value| {
-        let is_set = |field: &&str| target[*field].as_str().is_some_and(|value| !value.is_empty());
-        !["Peer", "Datacenter"].iter().any(is_set) && items(&target["Datacenters"]).next().is_none()
-    };
-    routes.chain(splits).chain(failovers).chain([&entry["Redirect"]]).filter(is_local)
+    match view {
+        Body::ServiceRouter(router) => {
+            !router.routes.iter().any(|route| route.r#match.http.matches_all())
+                || router.routes.iter().any(|route| is_own(&route.destination.service))
+        }
+        Body::ServiceSplitter(splitter) => {
+            splitter.splits.iter().any(|split| is_own(&split.service) && split.weight > 0.0)
+        }
+        Body::ServiceResolver(resolver) => resolver.redirect.is_none() && resolver.failover.is_none(),
+        _ => true,
+    }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
+/// The services in this datacenter to which an entry sends calls. An empty name is its own.
+fn local_targets(view: &Body) -> Vec<&String> {
+    match view {
+        Body::ServiceRouter(router) => router.routes.iter().map(|route| &route.destination.service).collect(),
+        Body::ServiceSplitter(splitter) => {
+            splitter.splits.iter().filter(|split| split.weight > 0.0).map(|split| &split.service).collect()
+        }
+        Body::ServiceResolver(resolver) => {
+            let mut services = Vec::new();
+            for failover in resolver.each_failover() {
+                services
+                    .extend(failover.targets.iter().filter(|target| target.is_local()).map(|target| &target.service));
+                if failover.datacenters.is_empty() {
+                    services.push(&failover.service);
+                }
+            }
+            services.extend(resolver.redirect.iter().filter(|target| target.is_local()).map(|target| &target.service));
+            services
+        }
+        _ => Vec::new(),
+    }
 }
 
 /// The first JWT requirement in the normalized intentions `body` of which no provider `exists`, as a problem.
 pub(crate) fn check_providers(body: &str, exists: impl Fn(&str) -> bool) -> Result<(), Problem> {
-    // The usual case needs no parsing.
-    if !body.contains("Providers") {
+    if !intention_rule::may_require_jwt(body) {
         return Ok(());
     }
 
-    let entry: Value = body.parse().unwrap_or_default();
-    let sources = Vec::<SourceIntention>::deserialize(&entry["Sources"]).unwrap_or_default();
-    let permissions = sources.iter().flat_map(SourceIntention::all_permissions);
-    for requirement in permissions.flat_map(|permission| intention_jwt::split(&permission.http).1) {
+    let rules = Vec::from_iter(IntentionsBody::parse(body).sources.iter().map(SourceIntention::rule));
+
+    for requirement in rules.iter().flat_map(Rule::jwts) {
         let names = Vec::from_iter(requirement.providers.iter().map(|provider| provider.name.as_str()));
         if !names.iter().any(|name| exists(&name.to_ascii_lowercase())) {
             let message = format!(
@@ -194,15 +209,16 @@ impl KnownServices<'_> {
 
     /// The guards that the stored entries give `service`.
     pub(super) fn guards(&self, service: &str) -> Guards {
-        let stored = |kind: Kind, name: &str| {
-            let body = self.entries.get(&kind).and_then(|stored| stored.get(name)?.body.as_deref());
-            body.and_then(|body| body.parse::<Value>().ok()).unwrap_or_default()
-        };
+        let global = self.stored(Kind::ProxyDefaults, PROXY_DEFAULTS_NAME);
 
-        Guards::from_entries(
-            service,
-            &[&stored(Kind::ProxyDefaults, "global"), &stored(Kind::ServiceDefaults, service)],
-        )
+        Guards::from_defaults(service, &global, &self.stored(Kind::ServiceDefaults, service))
+    }
+
+    /// The view of a stored entry, or the default without one.
+    pub(super) fn stored<V: KindView>(&self, kind: Kind, name: &str) -> V {
+        let body = self.entries.get(&kind).and_then(|stored| stored.get(name)?.body.as_deref());
+
+        normalized::view(body.unwrap_or_default())
     }
 
     /// Whether `name` is a service, or has routes that may lead to one.
@@ -254,8 +270,7 @@ impl KnownServices<'_> {
             return self.namespaces.contains_key(namespace) || self.catalog.iter().any(is_in_it);
         }
 
-        let defaults = self.entries.get(&Kind::ServiceDefaults).and_then(|stored| stored.get(name)?.body.as_deref());
-        let is_destination = || defaults.is_some_and(|body| body.contains(r#""Addresses":[""#));
+        let is_destination = || self.stored::<ServiceDefaults>(Kind::ServiceDefaults, name).destination.is_some();
 
         self.workloads.has(name) || self.catalog.contains(name) || is_destination() || self.is_scaled_to_zero(name)
     }

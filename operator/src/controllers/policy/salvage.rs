@@ -3,8 +3,9 @@
 //! Invariant: a part that cannot be read denies all that it may have been meant to restrict.
 
 use lictor_crds::policy::Kind;
-use lictor_proxy_config::guards::{CLOSED, EXT_AUTHZ};
+use lictor_proxy_config::guards::EXT_AUTHZ;
 use lictor_types::intention::WILDCARD;
+use lictor_types::policy::CLOSED_EXTENSION;
 use serde_json::{Value, json};
 
 use super::mesh_restrictions;
@@ -82,7 +83,7 @@ fn defaults(spec: &Value, read: &dyn Fn(&Value) -> Option<Desired>) -> Option<De
         extensions.retain(restricts);
     }
 
-    closed["envoyExtensions"] = json!([{ "name": CLOSED, "required": true }]);
+    closed["envoyExtensions"] = json!([{ "name": CLOSED_EXTENSION, "required": true }]);
     read(&guarded).or_else(|| read(&closed))
 }
 

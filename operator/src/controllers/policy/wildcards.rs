@@ -15,10 +15,10 @@ use lictor_types::intention::WILDCARD;
 pub(super) use lictor_types::namespace_wildcard::namespace_of;
 use lictor_types::namespace_wildcard::{NAMESPACE_META, describe};
 use lictor_types::namespaced::{join, split};
-use serde::Deserialize;
 
 use super::authorize::{Owners, is_outside};
 use super::entry::{intentions_json, sources_json};
+use super::normalized::IntentionsBody;
 use super::resource::{Problem, Reason, Resource};
 
 /// The sources that one resource gives to its destination.
@@ -28,13 +28,6 @@ pub(super) struct Sources {
     destination: String,
     /// By such a name.
     sources: BTreeMap<String, SourceIntention>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Body {
-    name: String,
-    sources: Vec<SourceIntention>,
 }
 
 /// The names in an intention that match the lower-case `name`, the most specific first.
@@ -116,7 +109,7 @@ pub(super) fn check_coverage(resource: &Resource, owners: &Owners) -> Result<(),
 
 /// The services that a stored entry has only because a wildcard matched them.
 pub(super) fn expanded_services(stored: &str) -> Vec<String> {
-    let Body { name, sources } = serde_json::from_str(stored).unwrap_or_default();
+    let IntentionsBody { name, sources, .. } = IntentionsBody::parse(stored);
     let origins: Vec<_> = sources.iter().map(|source| (source, origin(source, &name))).collect();
     let is_expanded = !origins.is_empty() && origins.iter().all(|(_, it)| namespace_of(&it.destination).is_some());
     let callers = origins.iter().filter(|(_, origin)| namespace_of(&origin.source).is_some());
@@ -127,7 +120,7 @@ pub(super) fn expanded_services(stored: &str) -> Vec<String> {
 impl Sources {
     /// Reads the body of a valid resource.
     pub(super) fn of(body: &str) -> Self {
-        let Body { name, sources } = serde_json::from_str(body).unwrap_or_default();
+        let IntentionsBody { name, sources, .. } = IntentionsBody::parse(body);
         let sources = sources.into_iter().map(|source| (source.name.to_ascii_lowercase(), source));
         Self { destination: name.to_ascii_lowercase(), sources: sources.collect() }
     }
@@ -147,7 +140,7 @@ impl Sources {
 
     /// Reads back what the resource with this `destination` gave to a stored entry. `None` if that is nothing.
     pub(super) fn recover(stored: &str, destination: &str) -> Option<Self> {
-        let Body { name, sources: merged } = serde_json::from_str(stored).ok()?;
+        let IntentionsBody { name, sources: merged, .. } = IntentionsBody::parse(stored);
         let mut sources = BTreeMap::new();
         for mut source in merged {
             let origin = origin(&source, &name);

@@ -5,18 +5,11 @@ use lictor_proxy::telemetry::Metrics;
 use lictor_proxy_config::Tracing;
 use lictor_runtime::{Resolver, SystemRng};
 use lictor_types::json::Opaque;
-use serde::Deserialize;
+use lictor_types::policy::{Listed, ProxyDefaults};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{POLL_INTERVAL, RETRY, WAIT};
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ProxyDefaults {
-    #[serde(default)]
-    config: Option<Opaque>,
-}
 
 /// Runs until dropped.
 pub(super) async fn export(agent: Client, metrics: Metrics) {
@@ -34,9 +27,13 @@ async fn follow(agent: &Client, settings: &watch::Sender<Tracing>) {
     let (mut index, mut failures) = (String::from("0"), 0_u32);
     loop {
         // The list, which is empty instead of an error while there is no entry.
-        match agent.get_json::<Vec<ProxyDefaults>>("/v1/config/proxy-defaults", &[("index", &index), WAIT]).await {
+        match agent
+            .get_json::<Vec<Listed<ProxyDefaults>>>("/v1/config/proxy-defaults", &[("index", &index), WAIT])
+            .await
+        {
             Ok((entries, meta)) => {
-                let config = entries.into_iter().find_map(|entry| entry.config).unwrap_or_default();
+                let config = entries.iter().find_map(|entry| entry.config.as_object());
+                let config = Opaque::from(config.cloned().unwrap_or_default());
                 lictor_proxy::configure_windows(&config);
                 settings.send_replace(Tracing::of(&config));
                 (index, failures) = (meta.index.to_string(), 0);

@@ -7,6 +7,7 @@ use lictor_peering::mesh::PeerTargets;
 use lictor_proxy_config::{Settings, UpstreamPlan};
 use lictor_types::direct_ports::{DirectPorts, INBOUND_PORT_ONLY};
 use lictor_types::discovery_chain::{ChainStep, CompiledChain};
+use lictor_types::policy::{LoadBalancer, View};
 use lictor_types::{CheckServiceNode, NodeService};
 use serde::{Deserialize, Serialize};
 
@@ -97,7 +98,7 @@ pub(super) fn adaptive_backends(chain: &CompiledChain) -> BTreeSet<String> {
 
     for node in chain.nodes.values() {
         if let ChainStep::Resolver(resolver) = &node.step
-            && node.load_balancer.as_ref().is_none_or(|balancer| Settings::of(balancer).text("Policy").is_empty())
+            && !node.load_balancer.iter().flat_map(LoadBalancer::from_opaque).any(|balancer| balancer.policy.is_set())
         {
             backends.insert(resolver.target.clone());
         }

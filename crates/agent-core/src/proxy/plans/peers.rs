@@ -6,6 +6,7 @@ use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::extension::{ExtendedAnswer, ExtendedQuery};
 use lictor_types::NodeService;
 use lictor_types::discovery_chain::CompiledChain;
+use lictor_types::policy::MeshGateway;
 use lictor_types::service::Upstream;
 use tokio::sync::watch;
 
@@ -28,7 +29,11 @@ fn topic(query: &PeerServiceQuery) -> Subscription {
 
 /// What an upstream with `DestinationPeer` calls.
 pub(super) fn of_upstream(upstream: &Upstream) -> Option<PeerServiceQuery> {
-    query(upstream.destination_peer.as_deref()?, &upstream.destination_name, upstream.mesh_gateway.text("Mode"))
+    query(
+        upstream.destination_peer.as_deref()?,
+        &upstream.destination_name,
+        &MeshGateway::mode_in(&upstream.mesh_gateway),
+    )
 }
 
 pub(super) fn specs(upstream: &Upstream, chain: Option<&CompiledChain>) -> WatchSpecs {

@@ -16,6 +16,8 @@ pub(crate) fn admission_rules(entry: &ConfigEntry) -> Valid {
     entry.rows("Listeners").iter().try_for_each(|listener| cipher_suites(&listener["TLS"]))?;
     let routes = entry.rows("Routes").iter().map(|route| &route["Destination"]);
     let services = entry.rows("Listeners").iter().flat_map(|listener| rows(listener, "Services"));
+    routes.clone().try_for_each(retries)?;
+    rows(entry.field("LoadBalancer"), "HashPolicies").iter().try_for_each(cookie)?;
     routes.chain(entry.rows("Splits")).chain(services).try_for_each(headers)?;
     json_format(text(entry.field("AccessLogs"), "JSONFormat"))
 }
@@ -30,6 +32,25 @@ fn headers(changed: &Value) -> Valid {
                 "the header {name:?} cannot be changed: Envoy changes any but Host and those that begin with a colon"
             ));
         }
+    }
+    Ok(())
+}
+
+/// No proxy can apply a number that Consul's `uint32` does not hold.
+fn retries(destination: &Value) -> Valid {
+    let codes = rows(destination, "RetryOnStatusCodes").iter().map(|code| ("RetryOnStatusCodes", code));
+
+    for (field, number) in codes.chain(destination.get("NumRetries").map(|count| ("NumRetries", count))) {
+        if number.as_u64().is_none_or(|number| number > u32::MAX.into()) {
+            return Err(format!("{field} must be between 0 and {}, not {number}", u32::MAX));
+        }
+    }
+    Ok(())
+}
+
+fn cookie(hash_policy: &Value) -> Valid {
+    if hash_policy["CookieConfig"]["TTL"].as_i64().is_some_and(i64::is_negative) {
+        return Err("CookieConfig.TTL must not be negative: set Session for a cookie without an expiry".into());
     }
     Ok(())
 }

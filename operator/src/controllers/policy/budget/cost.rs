@@ -4,7 +4,11 @@ use std::collections::BTreeSet;
 
 use lictor_crds::policy::Kind;
 use lictor_route_table::regex_memory;
-use serde_json::Value;
+use lictor_types::policy::{
+    BalancingPolicy, Failover, Listed, LoadBalancer, ServiceResolver, ServiceRouter, ServiceSplitter,
+};
+
+use crate::controllers::policy::normalized::view;
 
 /// An entry is held as received, planned and compiled.
 const BYTES_PER_JSON_BYTE: u64 = 8;
@@ -48,75 +52,56 @@ fn intentions_cost(body: &str) -> Cost {
 
 /// A router costs its compiled regular expressions, and leads to the destination of each route.
 fn router_cost(body: &str) -> Cost {
-    let entry = parse(body);
+    let router: Listed<ServiceRouter> = view(body);
 
-    let mut bytes = json_bytes(body);
-    for route in items(&entry["Routes"]) {
-        let http = &route["Match"]["HTTP"];
-        let field_patterns = items(&http["Header"]).chain(items(&http["QueryParam"])).map(|field| &field["Regex"]);
-        for pattern in field_patterns.chain([&http["PathRegex"]]).filter_map(non_empty) {
-            bytes += regex_memory(pattern) as u64;
-        }
-    }
+    let patterns = router.routes.iter().flat_map(|route| route.r#match.http.patterns());
+    let bytes = json_bytes(body) + patterns.map(|pattern| regex_memory(pattern) as u64).sum::<u64>();
 
     // The default route leads to the service itself.
-    let destinations = items(&entry["Routes"]).map(|route| &route["Destination"]).chain([&Value::Null]);
-    Cost { bytes, targets: targets(&entry, destinations) }
+    let destinations =
+        router.routes.iter().map(|route| (&*route.destination.service, &*route.destination.service_subset));
+    Cost { bytes, targets: targets(&router.header.name, destinations.chain([("", "")])) }
 }
 
 /// A splitter leads to the service of each split.
 fn splitter_cost(body: &str) -> Cost {
-    let entry = parse(body);
+    let splitter: Listed<ServiceSplitter> = view(body);
+    let splits = splitter.splits.iter().map(|split| (&*split.service, &*split.service_subset));
 
-    Cost { bytes: json_bytes(body), targets: targets(&entry, items(&entry["Splits"])) }
+    Cost { bytes: json_bytes(body), targets: targets(&splitter.header.name, splits) }
 }
 
 /// A resolver costs its own target and those of its longest failover, and leads to its redirect.
 fn resolver_cost(body: &str) -> Cost {
-    let entry = parse(body);
+    let resolver: Listed<ServiceResolver> = view(body);
 
-    let failovers = entry["Failover"].as_object().into_iter().flat_map(|by_subset| by_subset.values());
-    let count_targets = |failover: &Value| items(&failover["Targets"]).chain(items(&failover["Datacenters"])).count();
-    let failover_targets = failovers.map(|failover| count_targets(failover).max(1)).max().unwrap_or(0) as u64;
-    let bytes_per_target = TARGET_BYTES + hash_table_bytes(&entry["LoadBalancer"]);
+    let count_targets = |failover: &Failover| (failover.targets.len() + failover.datacenters.len()).max(1);
+    let failover_targets = resolver.each_failover().map(|failover| count_targets(failover)).max().unwrap_or(0) as u64;
+    let bytes_per_target = TARGET_BYTES + resolver.load_balancer.as_deref().map_or(0, hash_table_bytes);
     let bytes = json_bytes(body) + (1 + failover_targets) * bytes_per_target;
 
-    let redirect = entry.get("Redirect").filter(|redirect| redirect.is_object());
-    Cost { bytes, targets: targets(&entry, redirect.into_iter()) }
+    let redirect = resolver.redirect.iter().map(|redirect| (&*redirect.service, &*redirect.service_subset));
+    Cost { bytes, targets: targets(&resolver.header.name, redirect) }
 }
 
 fn json_bytes(body: &str) -> u64 {
     BYTES_PER_JSON_BYTE * body.len() as u64
 }
 
-/// An entry that stores nothing has an empty body, which yields `Null`.
-fn parse(body: &str) -> Value {
-    body.parse().unwrap_or_default()
+/// The service of each distinct pair of a service and a subset. An empty service is `own`.
+fn targets<'a>(own: &'a str, pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<String> {
+    let distinct =
+        BTreeSet::from_iter(pairs.map(|(service, subset)| (if service.is_empty() { own } else { service }, subset)));
+
+    distinct.into_iter().map(|(service, _)| service.to_ascii_lowercase()).collect()
 }
 
-/// The service of each distinct subset among `references`.
-fn targets<'a>(entry: &'a Value, references: impl Iterator<Item = &'a Value>) -> Vec<String> {
-    let own = entry["Name"].as_str().unwrap_or_default();
-    let subset = |reference: &'a Value| {
-        (non_empty(&reference["Service"]).unwrap_or(own), non_empty(&reference["ServiceSubset"]))
-    };
+fn hash_table_bytes(balancer: &LoadBalancer) -> u64 {
+    let points = u64::try_from(balancer.ring_hash_config.minimum_ring_size).unwrap_or(0);
 
-    BTreeSet::from_iter(references.map(subset)).into_iter().map(|(service, _)| service.to_ascii_lowercase()).collect()
-}
-
-fn hash_table_bytes(balancer: &Value) -> u64 {
-    let points = balancer["RingHashConfig"]["MinimumRingSize"].as_u64().unwrap_or(0);
-    match balancer["Policy"].as_str() {
-        Some("maglev") => MAGLEV_BYTES,
-        Some("ring_hash") => RING_POINT_BYTES * points.clamp(RING_POINTS_DEFAULT, u32::MAX.into()),
+    match balancer.policy {
+        BalancingPolicy::Maglev => MAGLEV_BYTES,
+        BalancingPolicy::RingHash => RING_POINT_BYTES * points.clamp(RING_POINTS_DEFAULT, u32::MAX.into()),
         _ => 0,
     }
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-fn non_empty(value: &Value) -> Option<&str> {
-    value.as_str().filter(|string| !string.is_empty())
 }

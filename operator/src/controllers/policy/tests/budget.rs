@@ -1,7 +1,8 @@
 //! One namespace's config entries leave room for the others.
 
 use lictor_crds::policy::Kind::{ServiceDefaults, ServiceIntentions, ServiceResolver, ServiceRouter, ServiceSplitter};
-use lictor_proxy_config::guards::{CLOSED, EXT_AUTHZ};
+use lictor_proxy_config::guards::EXT_AUTHZ;
+use lictor_types::policy::CLOSED_EXTENSION;
 use serde_json::{Value, json};
 
 use super::STORED;
@@ -110,7 +111,7 @@ async fn guard_that_exceeds_the_budget_closes_its_service_until_it_fits() {
     cluster.sync().await;
     let synced = cluster.condition(ServiceDefaults, "shop/api", "Synced");
     assert!(synced.starts_with(EXCEEDED) && synced.ends_with("all calls of the service are denied"), "{synced}");
-    assert_eq!(extensions(&cluster), [CLOSED]);
+    assert_eq!(extensions(&cluster), [CLOSED_EXTENSION]);
     assert_eq!(cluster.protocol("shop_api"), "http");
 
     cluster.apply(ServiceDefaults, "shop/api", &authorizer(1));

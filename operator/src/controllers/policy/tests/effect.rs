@@ -244,7 +244,7 @@ async fn invalid_defaults_close_the_service_only_if_they_guard_it() {
         cluster.sync().await;
 
         let entry = cluster.servers.entry("/v1/config/service-defaults/shop_api");
-        assert_eq!(entry["EnvoyExtensions"][0]["Name"] == lictor_proxy_config::guards::CLOSED, is_closed, "{spec}");
+        assert_eq!(entry["EnvoyExtensions"][0]["Name"] == lictor_types::policy::CLOSED_EXTENSION, is_closed, "{spec}");
     }
 }
 
@@ -279,7 +279,7 @@ async fn invalid_guard_of_proxy_defaults_closes_the_mesh_only_from_an_admin_name
 
         let entry = cluster.servers.entry("/v1/config/proxy-defaults/global");
         assert_eq!(
-            entry["EnvoyExtensions"][0]["Name"] == lictor_proxy_config::guards::CLOSED,
+            entry["EnvoyExtensions"][0]["Name"] == lictor_types::policy::CLOSED_EXTENSION,
             is_closed,
             "{id} {spec}"
         );

@@ -7,9 +7,9 @@ use lictor_types::{ConfigEntry, SourceIntention};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::controllers::policy::entry::normalize_stored;
 use crate::controllers::policy::plan::ENTRY_KINDS;
 use crate::controllers::policy::resource::Desired;
+use crate::controllers::policy::stored::Stored;
 use crate::controllers::policy::testing::{manifest, parse};
 use crate::controllers::policy::translate::translate;
 
@@ -63,7 +63,7 @@ fn servers_know_every_field_that_is_sent() {
                 for jwt in [&body["JWT"], &of_permission.unwrap()] {
                     JwtRequirement::deserialize(jwt).unwrap();
                 }
-                crate::controllers::policy::peer_sources::take_peer(&mut body["Sources"][0]).unwrap();
+                body["Sources"][0].as_object_mut().unwrap().remove("Peer").unwrap();
                 SourceIntention::deserialize(&body["Sources"][0]).map(drop).map_err(|it| it.to_string())
             }
             _ => ConfigEntry::parse(kind.entry_kind().unwrap().parse().unwrap(), &body).map(drop),
@@ -79,7 +79,7 @@ fn typical_manifests_are_valid_and_equal_their_stored_entries() {
     for resource in resources {
         let body = resource.desired.unwrap_or_else(|problem| panic!("{}: {problem:?}", resource.name)).body;
         if resource.kind.entry_kind().is_some() {
-            assert_eq!(normalize_stored(resource.kind, &body.as_ref().unwrap().parse().unwrap()), body);
+            assert_eq!(Stored::parse(resource.kind, &body.as_ref().unwrap().parse().unwrap()).body, body);
         }
     }
 }
