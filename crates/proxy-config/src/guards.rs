@@ -5,16 +5,17 @@
 //! Invariant: a guard that the built-in proxy cannot apply denies.
 
 mod authorizer;
+mod rate_limit;
 
 use lictor_types::NodeService;
 use lictor_types::gateway::KIND_API_GATEWAY;
-use lictor_types::policy::proxy_config::RATE_LIMITS;
 use lictor_types::policy::{CLOSED_EXTENSION, EnvoyExtension, ProxyDefaults, ServiceDefaults, View};
 use lictor_types::service::KIND_CONNECT_PROXY;
 use serde::{Deserialize, Serialize};
 
 pub use self::authorizer::{Authorizer, AuthorizerTarget, HeaderNames};
-use crate::{InboundPlan, Match, Protocol, Settings};
+pub use self::rate_limit::RateLimit;
+use crate::{InboundPlan, Protocol, Settings};
 
 /// The one extension that the built-in proxy applies.
 pub const EXT_AUTHZ: &str = "builtin/ext-authz";
@@ -93,18 +94,6 @@ pub enum Traffic {
     Gateway,
 }
 
-/// A token bucket of each instance.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct RateLimit {
-    /// Empty for all requests, and for TCP connections.
-    pub paths: Match,
-    /// Above 0.
-    pub per_second: u32,
-    /// 0 for `per_second`.
-    pub burst: u32,
-}
-
 impl Guards {
     /// The guards of a merged registration.
     pub fn of(proxy: &NodeService) -> Self {
@@ -128,10 +117,7 @@ impl Guards {
         extensions: impl Iterator<Item = &'a EnvoyExtension>,
         config: &Settings<'_>,
     ) -> Self {
-        let limits = config.within(RATE_LIMITS).and_then(|limits| limits.within("InstanceLevel")).unwrap_or_default();
-        let rate_limits = limits.rows("Routes").chain([limits]).filter_map(|limit| RateLimit::read(&limit)).collect();
-
-        let mut guards = Self { rate_limits, ..Self::default() };
+        let mut guards = Self { rate_limits: RateLimit::read_all(config), ..Self::default() };
         for extension in extensions {
             guards.add(service, extension);
         }
@@ -182,18 +168,6 @@ impl Guards {
             _ => return self.skipped.push(name.to_owned()),
         };
         self.denials.push((traffic, format!("the extension {name} {problem}")));
-    }
-}
-
-impl RateLimit {
-    fn read(limit: &Settings<'_>) -> Option<Self> {
-        let [path_exact, path_prefix, path_regex] =
-            ["PathExact", "PathPrefix", "PathRegex"].map(|key| limit.text(key).to_owned());
-        Some(Self {
-            paths: Match { path_exact, path_prefix, path_regex, ..Match::default() },
-            per_second: limit.positive("RequestsPerSecond")?,
-            burst: limit.number("RequestsMaxBurst").unwrap_or_default(),
-        })
     }
 }
 

@@ -15,6 +15,7 @@ mod backend;
 mod checks;
 mod definition;
 pub mod endpoint;
+mod exposed_path;
 #[doc(hidden)]
 pub mod guards;
 mod inbound;
@@ -33,7 +34,8 @@ pub use backend::{Backend, Balancing, Limits, OutlierDetection, Resolver, Target
 pub use checks::ChecksPlan;
 pub use definition::{HeaderChanges, Match, Parameter};
 pub use endpoint::Endpoint;
-pub use inbound::{EscapedSlashes, ExposedPath, InboundPlan, InboundSettings, Normalization, Underscores};
+pub use exposed_path::ExposedPath;
+pub use inbound::{EscapedSlashes, InboundPlan, InboundSettings, Normalization, Underscores};
 pub use protocol::Protocol;
 pub use route::{Destination, HashInput, HashPolicy, Retry, Rewrite, Route, Split, routes};
 pub use settings::Settings;

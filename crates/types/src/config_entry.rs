@@ -29,7 +29,6 @@ mod schema;
 mod validate;
 
 pub use canonical::fold;
-pub(crate) use canonical::nanoseconds;
 #[doc(hidden)]
 pub use schema::stored_fields;
 pub use validate::CIPHER_SUITES;

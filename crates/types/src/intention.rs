@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config_entry::is_method;
 use crate::intention_ports::PortSelector;
-use crate::intention_rule::PORTS_META_KEY;
+use crate::intention_rule::is_reserved_meta_key;
 use crate::{Index, Timestamp, json, namespace_wildcard};
 
 /// The name that stands for every service.
@@ -446,7 +446,7 @@ impl Serialize for Intention {
             source_type: &source.kind,
             grant: source.into(),
             precedence: source.precedence,
-            meta: meta.iter().filter(|(key, _)| ![ID_META_KEY, PORTS_META_KEY].contains(&key.as_str())).collect(),
+            meta: meta.iter().filter(|(key, _)| *key != ID_META_KEY && !is_reserved_meta_key(key)).collect(),
             created_at: source.created_at.to_rfc3339(),
             updated_at: source.updated_at.to_rfc3339(),
             create_index: *create_index,

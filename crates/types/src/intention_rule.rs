@@ -89,6 +89,11 @@ pub fn is_reserved_name(name: &str) -> bool {
     name.eq_ignore_ascii_case(AUDIT_SOURCE)
 }
 
+/// Whether `key` of a source's metadata is a part of its stored form, which reads do not show.
+pub(crate) fn is_reserved_meta_key(key: &str) -> bool {
+    key == PORTS_META_KEY
+}
+
 /// Whether a source that the HTTP API shows with `name` and `action` is a [`Rule::Audit`].
 pub fn is_audit_mode(name: &str, action: &str) -> bool {
     is_reserved_name(name) && action == "deny"

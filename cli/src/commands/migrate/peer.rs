@@ -136,7 +136,7 @@ impl<'a> Plan<'a> {
         // A name without instances serves calls through its failover, whose targets do not fail over themselves.
         let with_failover = |side: &Side| {
             let entries = plan::disconnected(&side.entries).into_iter();
-            entries.filter(|(_, entry)| entry["Failover"].is_object()).map(|((_, name), _)| name)
+            entries.filter(|(_, entry)| view::<ServiceResolver>(entry).failover.is_some()).map(|((_, name), _)| name)
         };
         let mut names = BTreeSet::from_iter(with_failover(consul).chain(with_failover(lictor)));
         names.extend(consul.services.keys().chain(lictor.services.keys()).cloned());

@@ -10,22 +10,28 @@ use lictor_types::discovery_chain::{ChainAnswer, ChainQuery};
 use lictor_types::{Answer, Command, ConfigEntry, ConfigKind, Envelope, Query, Timestamp};
 use serde_json::{Value, json};
 
+use crate::script::ca_record;
+
 /// Stores `body` as it is, without parsing.
 fn store_raw(store: &mut Store, kind: ConfigKind, name: &str, body: &Value) {
     let empty = ConfigEntry::parse(kind, &json!({ "Name": name })).unwrap();
     let entry = ConfigEntry { body: body.as_object().unwrap().clone().into(), ..empty };
-    let command = Command::ConfigEntrySet(ConfigEntrySet { entry, cas: None }.into());
 
+    apply(store, Command::ConfigEntrySet(ConfigEntrySet { entry, cas: None }.into()));
+}
+
+fn apply(store: &mut Store, command: Command) {
     let request_id = u128::from(store.index().0).to_be_bytes();
     let applied = store.apply(&Envelope { request_id, leader_time: Timestamp(0), command, ahead: None });
-    assert!(!matches!(applied.outcome.effect, Effect::Refused(_)), "{body}: {:?}", applied.outcome.effect);
+    assert!(!matches!(applied.outcome.effect, Effect::Refused(_)), "{:?}", applied.outcome.effect);
 }
 
 fn read(store: &Store, query: Query) -> Answer {
     store.answer(&Authorized::system(LeaderTask::Reconcile, query)).answer
 }
 
-fn chain(store: &Store) -> ChainAnswer {
+fn chain(store: &mut Store) -> ChainAnswer {
+    apply(store, Command::AuthorityInitialize(Box::new(ca_record("mesh"))));
     let query = ChainQuery {
         service: "web".parse().unwrap(),
         datacenter: "dc1".into(),
@@ -65,7 +71,7 @@ fn undecodable_router_breaks_its_chain() {
     let route = json!({ "Match": { "HTTP": { "PathPrefix": "/a", "Methods": "GET" } } });
     store_raw(&mut store, ConfigKind::ServiceRouter, "web", &json!({ "Routes": [route] }));
 
-    let ChainAnswer::Broken(problem) = chain(&store) else { panic!("the route matches more than it should") };
+    let ChainAnswer::Broken(problem) = chain(&mut store) else { panic!("the route matches more than it should") };
 
     assert!(problem.contains("Routes.Match.HTTP.Methods"), "{problem}");
 }
@@ -93,7 +99,7 @@ fn stored_number_out_of_range_drops_no_route() {
     let route = json!({ "Match": { "HTTP": { "PathPrefix": "/a" } }, "Destination": destination });
     store_raw(&mut store, ConfigKind::ServiceRouter, "web", &json!({ "Routes": [route] }));
 
-    let ChainAnswer::Compiled(chain) = chain(&store) else { panic!("a broken chain") };
+    let ChainAnswer::Compiled(chain) = chain(&mut store) else { panic!("a broken chain") };
     let first = routes(&chain).remove(0);
 
     assert_eq!(first.matches.path_prefix, "/a");

@@ -304,7 +304,7 @@ fn boolean(value: &Value) -> Option<bool> {
 }
 
 /// Reads nanoseconds. Negative values pass, so that validation can reject them with the field's name.
-pub(crate) fn nanoseconds(value: &Value) -> Option<Value> {
+pub(super) fn nanoseconds(value: &Value) -> Option<Value> {
     match value {
         Value::Number(_) => integer(value),
         Value::String(text) if text.is_empty() => Some(0.into()),

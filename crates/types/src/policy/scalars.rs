@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::config_entry::nanoseconds;
+use crate::duration;
 
 /// A stored integer is any `i64` or `u64`, so a reader converts it to the range that it needs.
 pub type Integer = i128;
@@ -32,8 +32,15 @@ impl SignedDuration {
 
 impl<'de> Deserialize<'de> for SignedDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let number = nanoseconds(&Value::deserialize(deserializer)?);
-        let nanos = number.as_ref().and_then(Value::as_number).and_then(serde_json::Number::as_i128);
+        let nanos = match Value::deserialize(deserializer)? {
+            Value::Number(number) => number.as_i128(),
+            Value::String(string) if string.is_empty() => Some(0),
+            Value::String(string) => {
+                let (sign, magnitude) = string.strip_prefix('-').map_or((1, string.as_str()), |rest| (-1, rest));
+                duration::parse(magnitude).ok().map(|magnitude| sign * magnitude.as_nanos().cast_signed())
+            }
+            _ => None,
+        };
 
         nanos.map(Self).ok_or_else(|| serde::de::Error::custom("a duration is expected"))
     }

@@ -392,7 +392,7 @@ fn token(name: &str, arguments: &Arguments<'_>) -> Token {
     }
 }
 
-fn ca_record(name: &str) -> CaRecord {
+pub(crate) fn ca_record(name: &str) -> CaRecord {
     CaRecord {
         trust_domain: format!("{name}.consul"),
         root: CaRoot {

@@ -159,7 +159,7 @@ async fn existing_entry_is_adopted_only_from_this_datacenter_or_on_request() {
         (None, DENY_WEB, true, "MigrationFailedError", false),
     ] {
         let cluster = Cluster::new("{}");
-        let meta = json!({ "consul.hashicorp.com/source-datacenter": source });
+        let meta = source.map(|source| json!({ "consul.hashicorp.com/source-datacenter": source }));
         let sources = json!([{ "Name": "web", "Action": "allow", "Precedence": 9, "Type": "consul" }]);
         cluster.servers.seed(API, json!({ "Name": "api", "Sources": sources, "Meta": meta }));
         cluster.apply(ServiceIntentions, "shop/api", spec);
