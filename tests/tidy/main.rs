@@ -7,6 +7,8 @@ mod imports;
 mod manifests;
 mod manual;
 mod metrics;
+mod policy_fields;
+mod policy_reads;
 mod public_api;
 mod source;
 mod vocabulary;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The directories that hold production code.
-pub(crate) const PRODUCT: &[&str] = &["crates", "server", "sidecar", "operator", "plugin", "crds", "cli"];
+pub(crate) const PRODUCT: &[&str] = &["crates", "server", "sidecar", "gateway", "operator", "plugin", "crds", "cli"];
 
 pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("tests/ is at the root").to_owned()

@@ -21,13 +21,18 @@ fn shapes(owner: &str, tokens: TokenStream) -> Vec<String> {
         let declares = |pair: &[TokenTree]| is(&pair[0], "pub") && (is(&pair[1], "struct") || is(&pair[1], "enum"));
         if let Some(at) = item.windows(2).position(declares) {
             lines.extend(lines_of_type(owner, &item[..at], &item[at + 1..]));
-        } else {
+        } else if !item.windows(2).any(|pair| is_macro_of_views(&pair[0]) && is(&pair[1], "!")) {
             let groups =
                 item.iter().filter_map(|token| group(token, Delimiter::Brace).or(group(token, Delimiter::Parenthesis)));
             lines.extend(groups.flat_map(|inner| shapes(owner, inner)));
         }
     }
     lines
+}
+
+/// These macros of the hidden module `lictor_types::policy` make each of their types `#[non_exhaustive]`.
+fn is_macro_of_views(token: &TokenTree) -> bool {
+    is(token, "views") || is(token, "modes")
 }
 
 /// `declaration` starts at `struct` or `enum`.
