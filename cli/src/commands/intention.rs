@@ -147,6 +147,15 @@ struct IntentionJson {
     created_at: String,
 }
 
+/// The fields that decide whether an intention matches, and in which order.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct MatchKey {
+    source_peer: String,
+    destination_name: String,
+    precedence: u32,
+}
+
 impl IntentionJson {
     fn source(&self) -> String {
         let name = in_namespace(&self.source_ns, &self.source_name);
@@ -498,14 +507,14 @@ async fn matching(api: &Api, flags: &MatchFlags) -> Result<Output, Failure> {
         && let Some(matched) = response.get_mut(&*name).and_then(Value::as_array_mut)
     {
         let all: Vec<Value> = api.get(ALL, &[]).await.map_err(failed())?;
-        let read = |json: &Value| IntentionJson::deserialize(json).unwrap_or_default();
         for json in all {
-            let IntentionJson { source_peer, destination_name, .. } = read(&json);
+            let MatchKey { source_peer, destination_name, .. } =
+                MatchKey::deserialize(&json).map_err(Failure::because("Error matching the connection"))?;
             if [&*name, "*"].contains(&&*destination_name) && !source_peer.is_empty() && !matched.contains(&json) {
                 matched.push(json);
             }
         }
-        matched.sort_by_cached_key(|json| std::cmp::Reverse(read(json).precedence));
+        matched.sort_by_cached_key(|json| std::cmp::Reverse(MatchKey::deserialize(json).map_or(0, |key| key.precedence)));
     }
 
     if flags.view.format == Format::Json {

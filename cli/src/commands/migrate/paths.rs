@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 
 use lictor_types::policy::{
-    CommonDefaults, HeaderModifiers, RouteDestination, ServiceDefaults, ServiceResolver, ServiceRouter,
+    HeaderModifiers, RouteDestination, ServiceDefaults, ServiceResolver, ServiceRouter,
     ServiceSplitter, Verbatim,
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::json::{is_set, view, without_unset};
@@ -211,7 +212,19 @@ pub(super) fn outside_chains(consul: &Side, lictor: &Side) -> Vec<BrokenPath> {
 
 /// `settings` are a proxy's, or defaults.
 fn dialed_directly(name: &str, settings: &Value) -> Option<BrokenPath> {
-    if !view::<CommonDefaults>(settings).transparent_proxy.dialed_directly {
+    // Not a view: the catalog stores a registration's other fields unchecked, and a mistyped one must not hide this one.
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Settings {
+        transparent_proxy: Dialing,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Dialing {
+        dialed_directly: bool,
+    }
+
+    if !Settings::deserialize(settings).is_ok_and(|settings| settings.transparent_proxy.dialed_directly) {
         return None;
     }
 
@@ -261,5 +274,13 @@ mod tests {
             assert_eq!(broken.is_empty(), expected.is_empty(), "{entries:?}: {broken:?}");
             assert!(broken.iter().all(|path| path.name == "api" && path.cause.starts_with(expected)), "{broken:?}");
         }
+    }
+
+    #[test]
+    fn mistyped_sibling_does_not_hide_direct_dialing() {
+        let proxy = |is_direct| json!({"TransparentProxy": {"DialedDirectly": is_direct, "OutboundListenerPort": "15001"}});
+
+        assert!(dialed_directly("web", &proxy(true)).is_some());
+        assert!(dialed_directly("web", &proxy(false)).is_none());
     }
 }

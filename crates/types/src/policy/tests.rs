@@ -116,3 +116,16 @@ fn edit_retains_the_zero_of_an_optional_number() {
 
     assert_eq!(provider.to_value(), json!({ "ClockSkewSeconds": 0 }));
 }
+
+#[test]
+fn edit_retains_the_empty_values_of_a_map() {
+    let written = json!({ "RequestHeaders": { "Set": { "x-a": "1", "x-b": "2" } } });
+    let mut split = Verbatim::<ServiceSplit>::from_json(&written).unwrap();
+
+    split.edit(|split| {
+        let headers = split.request_headers.as_mut().unwrap();
+        headers.edit(|headers| headers.set.extend(["x-b", "x-c"].map(|name| (name.to_owned(), String::new()))));
+    });
+
+    assert_eq!(split.to_value(), json!({ "RequestHeaders": { "Set": { "x-a": "1", "x-b": "", "x-c": "" } } }));
+}

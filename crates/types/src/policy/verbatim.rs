@@ -71,6 +71,8 @@ fn apply_difference(object: &mut Object, before: &Value, after: &Value, defaults
 
     for (key, new) in after.as_object().into_iter().flatten().filter(|(key, new)| before[key] != **new) {
         match (object.get_mut(key), new) {
+            // A map or another `Verbatim`: the view has all of it, and its empty values are no defaults.
+            (Some(old), Value::Object(_)) if *old == before[key] => old.clone_from(new),
             (Some(Value::Object(inner)), Value::Object(_)) => {
                 apply_difference(inner, &before[key], new, &defaults[key])
             }
