@@ -49,11 +49,44 @@ const ONLY_IN_RESOURCES: &[&str] = &[
     "terminating-gateway.services[].secretref",
 ];
 
-/// Fields of `service-defaults` that no filter selects, by their names.
-const NOT_FILTERED: &[&str] = &[];
+/// Fields of `service-defaults` that no filter selects, by their names. A filter that names one is rejected.
+const NOT_FILTERED: &[&str] = &[
+    // It is free-form.
+    "Arguments",
+    "MaxRequestHeadersKB",
+    // The limits of an upstream.
+    "Limits",
+    "MaxConcurrentRequests",
+    "MaxConnections",
+    "MaxPendingRequests",
+    // Its outlier detection.
+    "PassiveHealthCheck",
+    "BaseEjectionTime",
+    "EnforcingConsecutive5xx",
+    "Interval",
+    "MaxEjectionPercent",
+    "MaxFailures",
+];
 
 /// Fields that are only stored and returned, by their names in lower case.
-const NOT_READ: &[&str] = &[];
+const NOT_READ: &[&str] = &[
+    // These tune Envoy's JWT filter. The resource reports them as not enforced.
+    "baseinterval",
+    "cacheconfig",
+    "certificatename",
+    "fetchasynchronously",
+    "instancename",
+    "maxinterval",
+    "retrypolicybackoff",
+    // A listener with SDS stays closed.
+    "certresource",
+    // Only a registration has it.
+    "parsedfromcheck",
+    // Failover by region needs Consul Enterprise.
+    "regions",
+    // The resource's schema says that it has no effect.
+    "validateclusters",
+];
 
 fn views() -> [(ConfigKind, Fields); 10] {
     fn view<V: KindView + serde::de::DeserializeOwned>() -> (ConfigKind, Fields) {

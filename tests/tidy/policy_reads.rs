@@ -10,6 +10,7 @@ use crate::source::{PRODUCT, assert_exists, must_be_absent, production_code};
 /// The code that parses or validates entries and intentions, in the spellings of users or of Consul.
 const PARSERS: &[&str] = &[
     "crates/types/src/config_entry",
+    "crates/types/src/policy/proxy_config.rs",
     "crates/config/src/config_entry.rs",
     "operator/src/controllers/policy/entry.rs",
     "operator/src/controllers/policy/external_auth.rs",
@@ -31,6 +32,15 @@ const OTHER_PARSERS: &[&str] = &[
     "crates/proxy-config/src/transparent.rs",
     "cli/src/commands/connect/redirect_traffic.rs",
     "cli/src/commands/connect/proxy/agent.rs",
+];
+
+/// The code that reads or writes other documents, in which such a name occurs too.
+const OTHER_DOCUMENTS: &[&str] = &[
+    "crates/gossip/src/wire/serf.rs",
+    "crates/types/src/discovery_chain.rs",
+    "plugin/src/adopt/registrations.rs",
+    "cli/src/commands/connect/envoy.rs",
+    "cli/src/commands/snapshot/decode.rs",
 ];
 
 /// Fields of intentions, which have no schema.
@@ -98,7 +108,7 @@ fn no_field_of_a_config_entry_is_read_by_a_string() {
             path.split(['.', '[', ']']).filter(|name| !name.is_empty() && !AMBIGUOUS.contains(name)).map(str::to_owned),
         );
     }
-    let parsers = [PARSERS, OTHER_PARSERS].concat();
+    let parsers = [PARSERS, OTHER_PARSERS, OTHER_DOCUMENTS].concat();
     parsers.iter().for_each(|path| assert_exists(path));
 
     let mut reads = Vec::new();

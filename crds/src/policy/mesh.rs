@@ -16,7 +16,7 @@ pub(super) const MESH: Fields = &[
         "allowEnablingPermissiveMutualTLS",
         "Allows setting `mutualTLSMode: permissive`. An explicit `false` also forbids the annotation `lictor.dev/mtls`.",
     ),
-    boolean("validateClusters", "Makes Envoy reject routes to unknown clusters."),
+    boolean("validateClusters", "In Consul, makes Envoy reject routes to unknown clusters. It has no effect here."),
     object(
         "tls",
         &[object("incoming", TLS, "For inbound connections."), object("outgoing", TLS, "For outbound connections.")],
