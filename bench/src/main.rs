@@ -14,6 +14,7 @@ mod catalog_sync;
 mod compare;
 mod connection;
 mod disk;
+mod egress;
 mod etcd;
 mod failover;
 mod fleet;
@@ -80,6 +81,8 @@ enum Bench {
     Proxy(proxy::Flags),
     /// TCP connections that reuse mTLS connections, beside proxies that make a handshake for each
     Reuse(proxy::reuse::Flags),
+    /// CPU of a connection that an egress policy allows, beside a plain relay, and the memory of 100,000 names
+    Egress(egress::Flags),
     /// Compare the built-in proxy with Envoy beside a sick instance, and on long and narrow links; needs root
     Resilience(resilience::Flags),
     /// Compare a gateway with Envoy and HAProxy, at one and at thousands of routes, and time its route changes
@@ -153,6 +156,7 @@ fn main() -> anyhow::Result<()> {
         Bench::FleetPublisher(flags) => fleet::publisher::run(&flags),
         Bench::Proxy(flags) => proxy::run(&flags),
         Bench::Reuse(flags) => proxy::reuse::run(&flags),
+        Bench::Egress(flags) => egress::run(&flags),
         Bench::Resilience(flags) => resilience::run(&flags),
         Bench::Peering(flags) => peering::run(&flags),
         Bench::Gateway(flags) => gateway::run(&flags),

@@ -27,7 +27,7 @@ use lictor_types::name::NAME_BYTES_MAX;
 use lictor_types::rpc::Probe;
 use lictor_types::traffic::{
     Direction, Edge, Gap, GapKind, HIDDEN_PEER, OTHER_PEERS, Observation, ObservedEdge, RECENT_WINDOW, STEP,
-    SUMMARY_EDGES_MAX, Summary, TrafficQuery, WINDOW_MAX,
+    SUMMARY_EDGES_MAX, Summary, TrafficQuery, WINDOW_MAX, is_host_name,
 };
 use lictor_types::{ApiError, Credential, Requirement, Resource, Timestamp, gateway};
 use parking_lot::{Mutex, RwLock};
@@ -324,6 +324,11 @@ fn validate(summary: &Summary) -> Result<(), ApiError> {
     if !addresses.all(|it| it.len() <= ADDRESS_BYTES_MAX && is_address(it)) {
         return Err(ApiError::bad_request("a peer's address must be an IP address, with or without a port"));
     }
+    if !summary.edges.iter().all(|(edge, _)| has_valid_host(edge)) {
+        return Err(ApiError::bad_request(
+            "a host must be HOST:PORT in lower case, on an outbound edge without a peer",
+        ));
+    }
     let is_name = |name: &str| name.len() <= NAME_BYTES_MAX && !name.chars().any(char::is_control);
     if summary.edges.iter().all(|(edge, _)| !edge.service.is_empty() && is_name(&edge.service) && is_name(&edge.peer)) {
         return Ok(());
@@ -331,6 +336,16 @@ fn validate(summary: &Summary) -> Result<(), ApiError> {
     Err(ApiError::bad_request(format!(
         "an edge needs a service, and names have at most {NAME_BYTES_MAX} bytes and no control character"
     )))
+}
+
+fn has_valid_host(edge: &Edge) -> bool {
+    let Some(host) = &edge.host else { return true };
+    let is_name = |(name, port): (&str, &str)| is_host_name(name) && port.len() <= 5 && port.parse::<u16>().is_ok();
+    let is_address = host.len() <= ADDRESS_BYTES_MAX && host.parse::<SocketAddr>().is_ok();
+
+    edge.direction == Direction::Outbound
+        && edge.peer.is_empty()
+        && (host == OTHER_PEERS || is_address || host.rsplit_once(':').is_some_and(is_name))
 }
 
 /// Validates `query`, and returns the resolution that serves it.

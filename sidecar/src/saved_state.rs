@@ -5,6 +5,7 @@
 //! started           exists from the end of a start until the leave
 //! login, leaf-*     credentials
 //! topic-*, table    the last configuration
+//! hosts-*           the addresses of the names that egress policies list
 //! agent-*           the agent's journal, with the application's registrations
 //! ```
 //!

@@ -3,7 +3,7 @@
 //! ```text
 //! application ─> 15001 ─ original destination ─> address table ─┬─> a mesh service or instance, by mTLS
 //!                                                               ├─> the routes on a Service ─> their backends
-//!                                                               ├─> catalog: no pod there ─> as dialled
+//!                                                               ├─> catalog: no pod there ─> egress policies ─> as dialled
 //!                                                               └─> unknown ClusterIP: wait, then reset
 //! caller ─> 15006 ─ first bytes ─┬─> the mesh's ClientHello ─> the service's inbound proxy
 //!                                └─> permissive? ─> the address that was dialled
@@ -12,10 +12,11 @@
 //!
 //! Invariants
 //! - Nothing leaves in plain text only because the address table is late: docs/reference/address-table.md.
-//! - No listener accepts connections before the address table and the mesh's settings are loaded.
+//! - No listener accepts connections before the address table, the mesh's settings and the egress policies are loaded.
 
 mod destinations;
 mod dns;
+mod egress;
 mod inbound;
 mod on_demand;
 mod outbound;
@@ -55,6 +56,7 @@ use crate::saved_state::SavedState;
 use crate::settings::SidecarSettings;
 use destinations::Destinations;
 use dns::{DnsSockets, RelayInputs};
+pub(crate) use egress::Egress;
 use inbound::RedirectedInbound;
 use on_demand::Follower;
 use outbound::Origin;
@@ -82,6 +84,7 @@ pub(crate) struct Transparent {
     usage: Arc<Usage>,
     policy: watch::Sender<Policy>,
     destinations: Arc<Destinations>,
+    pub(crate) egress: Arc<Egress>,
     pod: IpAddr,
     origin: Origin,
     /// Each service with its main port.
@@ -118,23 +121,28 @@ impl Transparent {
 
     /// The state alone, for a sidecar that opens no listener.
     pub(crate) fn without_ports(redirect: &RedirectConfig, settings: &SidecarSettings) -> Self {
+        let table = watch::Sender::default();
+        let origin = Origin {
+            address: settings.address,
+            node: settings.node_meta.get(NODE_META).cloned(),
+            // The catalog node is `<pod>.<namespace>`, and a namespace has no dot.
+            namespace: settings.node.as_str().rsplit_once('.').map_or("", |(_, namespace)| namespace).to_owned(),
+            redirects_dns: redirect.dns_port.is_some(),
+        };
+        let names = settings.services.iter().map(|service| service.name.to_string());
+
         Self {
+            egress: Arc::new(Egress::new(table.subscribe(), origin.clone(), names.collect())),
             outbound: Vec::new(),
             plain: Vec::new(),
             dns: Vec::new(),
             marker: None,
-            table: watch::Sender::default(),
+            table,
             usage: Arc::default(),
             policy: watch::Sender::default(),
             destinations: Arc::default(),
             pod: settings.address,
-            origin: Origin {
-                address: settings.address,
-                node: settings.node_meta.get(NODE_META).cloned(),
-                // The catalog node is `<pod>.<namespace>`, and a namespace has no dot.
-                namespace: settings.node.as_str().rsplit_once('.').map_or("", |(_, it)| it).to_owned(),
-                redirects_dns: redirect.dns_port.is_some(),
-            },
+            origin,
             services: settings.services.iter().map(|service| (service.name.clone(), service.port)).collect(),
             state: None,
         }
@@ -148,9 +156,13 @@ impl Transparent {
         if let Some(saved) = state.as_ref().and_then(|state| state.table()) {
             table.send_replace(Table::restored(saved));
         }
+        if let Some(state) = &state {
+            self.egress.guard.restore(Arc::clone(state) as _);
+        }
 
         tasks.spawn(Follower { watcher: watcher.clone(), table, usage, counters, pod: self.pod, caller, state }.run());
         tasks.spawn(Arc::clone(&self.destinations).run(watcher.clone()));
+        tasks.spawn(Arc::clone(&self.egress).run(watcher.clone()));
         for key in Policy::keys(self.services.iter().map(|(name, _)| name)) {
             tasks.spawn(policy::run(watcher.clone(), key, self.policy.clone()));
         }
@@ -177,6 +189,7 @@ impl Transparent {
         let _ = self.table.subscribe().wait_for(|table| table.is_loaded() && !table.is_pending(self.pod)).await;
         let _ = self.policy.subscribe().wait_for(|policy| keys.iter().all(|key| policy.has(key))).await;
         self.destinations.loaded().await;
+        self.egress.loaded().await;
     }
 
     /// Opens the listeners for the application's connections and DNS queries. `own` is the application's identity.
@@ -190,9 +203,10 @@ impl Transparent {
     ) -> io::Result<Arc<Redirected>> {
         let (table, policy) = ((self.table.subscribe(), Arc::clone(&self.usage)), self.policy.subscribe());
         self.destinations.dial_with(dialer.clone(), watcher.clone(), own.clone());
-        let (origin, destinations) = (self.origin.clone(), Arc::clone(&self.destinations));
+        let origin = self.origin.clone();
+        let outside = (Arc::clone(&self.destinations), Arc::clone(&self.egress));
         let redirected =
-            Redirected::start(dialer.clone(), watcher.clone(), own, origin, table.clone(), policy, destinations);
+            Redirected::start(dialer.clone(), watcher.clone(), own, origin, table.clone(), policy, outside);
         for port in self.outbound.drain(..) {
             port.serve_on(workers, &dialer.tasks, |listener| Arc::clone(&redirected).serve(listener))?;
         }
@@ -203,8 +217,14 @@ impl Transparent {
         }
 
         let (table, usage) = table;
-        let inputs =
-            RelayInputs { table, usage, destinations: Arc::clone(&self.destinations), unready, marker: self.marker };
+        let inputs = RelayInputs {
+            table,
+            usage,
+            destinations: Arc::clone(&self.destinations),
+            egress: Arc::clone(&self.egress),
+            unready,
+            marker: self.marker,
+        };
         dns::serve(std::mem::take(&mut self.dns), agent, inputs, dialer)?;
         Ok(redirected)
     }

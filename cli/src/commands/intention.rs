@@ -514,7 +514,8 @@ async fn matching(api: &Api, flags: &MatchFlags) -> Result<Output, Failure> {
                 matched.push(json);
             }
         }
-        matched.sort_by_cached_key(|json| std::cmp::Reverse(MatchKey::deserialize(json).map_or(0, |key| key.precedence)));
+        matched
+            .sort_by_cached_key(|json| std::cmp::Reverse(MatchKey::deserialize(json).map_or(0, |key| key.precedence)));
     }
 
     if flags.view.format == Format::Json {

@@ -235,7 +235,7 @@ fn kv_and_catalog() -> Table {
         ("/v1/internal/deregistered", endpoint().get(deregistered::get).delete(deregistered::clear)),
         ("/v1/internal/features", endpoint().get(features::list)),
         ("/v1/internal/kv-digest", endpoint().get(kv::digest)),
-        ("/v1/internal/pod-report", endpoint().put(pod_report::put)),
+        ("/v1/internal/pod-report", endpoint().get(pod_report::get).put(pod_report::put)),
         ("/v1/internal/proxy-plan/inbound", endpoint().post(proxy_plan::inbound)),
         ("/v1/internal/proxy-plan/callers/{*name}", endpoint().get(proxy_plan::callers)),
         (

@@ -3,6 +3,8 @@
 //! A datacenter may name an older image than the operator's. An older sidecar fails on an unknown flag, but ignores an
 //! unknown variable, and every reader of this document ignores unknown fields.
 
+#[doc(hidden)]
+pub mod egress;
 pub mod failures;
 pub mod gateway;
 pub mod listeners;

@@ -1,6 +1,7 @@
 //! Access log settings, from the proxy's `AccessLogs`, usually set in `proxy-defaults`.
 
 use lictor_types::NodeService;
+use lictor_types::json::Opaque;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -70,7 +71,13 @@ pub enum LogFormat {
 impl AccessLog {
     /// The access log of `proxy`, if it is enabled.
     pub fn of(proxy: &NodeService) -> Option<Self> {
-        let settings = proxy.proxy.access_logs.as_ref().map(Settings::of).filter(|it| it.truth("Enabled"))?;
+        Self::from_settings(proxy.proxy.access_logs.as_ref()?)
+    }
+
+    /// The same from `AccessLogs` alone.
+    #[doc(hidden)]
+    pub fn from_settings(access_logs: &Opaque) -> Option<Self> {
+        let settings = Some(Settings::of(access_logs)).filter(|settings| settings.truth("Enabled"))?;
         let sink = match settings.text("Type") {
             "file" => LogSink::File(settings.text("Path").into()),
             "stderr" => LogSink::Stderr,

@@ -17,6 +17,8 @@ mod connection;
 mod connector;
 mod dialer;
 mod dials;
+#[doc(hidden)]
+pub mod egress;
 mod fallback_log;
 pub(crate) mod filter;
 mod forward;

@@ -14,6 +14,8 @@
 //! - No rule or filter is skipped. A reader that does not know one responds with 500 to the requests of its rule.
 
 mod backend;
+#[doc(hidden)]
+pub mod egress;
 mod filter;
 mod listener;
 mod login;

@@ -94,6 +94,9 @@ pub enum ExtendedCommand {
     /// Changes a registration of the server that receives it. A server's own agent sends it to whichever has that.
     #[n(16)]
     ChangeRegistration(#[n(0)] RegistrationChange),
+    /// Lists the nodes of the pods that no server hears.
+    #[n(17)]
+    SilentPods,
 }
 
 impl ExtendedCommand {
@@ -152,6 +155,9 @@ pub enum ExtendedOutcome {
     /// A new token, with its secret.
     #[n(9)]
     Token(#[n(0)] Box<Token>),
+    /// The names of nodes.
+    #[n(10)]
+    Nodes(#[n(0)] Vec<NodeName>),
 }
 
 /// See [`ExtendedCommand::ReportServer`].

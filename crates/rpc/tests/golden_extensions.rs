@@ -103,6 +103,13 @@ fn written_ca_config_is_stable() {
 }
 
 #[test]
+fn silent_pods_are_stable() {
+    let nodes = ExtendedOutcome::Nodes(vec!["web-1.shop".parse().unwrap()]);
+
+    check("extended-silent-pods", (ExtendedCommand::SilentPods, nodes));
+}
+
+#[test]
 fn kv_pages_are_stable() {
     let mut cursor = KvCursor::default();
     cursor.listing = 1;

@@ -62,7 +62,7 @@ pub struct Header {
     pub pod_ranges: Vec<String>,
 }
 
-/// A [`Header`] with a further field, which older readers skip.
+/// A [`Header`] with further fields, which older readers skip.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 #[non_exhaustive]
@@ -77,6 +77,11 @@ pub struct ExtendedHeader {
     /// which the other ranges do not.
     #[n(2)]
     pub on_demand_ranges: Option<Vec<String>>,
+    /// The namespaces that have egress policies in the route table, and `_admin` if an admin namespace has one.
+    #[doc(hidden)]
+    #[n(3)]
+    #[cbor(default, skip_if = "Vec::is_empty")]
+    pub egress_scopes: Vec<String>,
 }
 
 /// What one address is.

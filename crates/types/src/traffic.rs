@@ -38,6 +38,9 @@ pub const WINDOW_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub const OTHER_PEERS: &str = "(other)";
 /// Replaces the name of a peer that the reader's token cannot read.
 pub const HIDDEN_PEER: &str = "(hidden)";
+/// Maximum hosts outside the cluster that one service's calls are counted by. Further ones count as [`OTHER_PEERS`].
+#[doc(hidden)]
+pub const HOSTS_MAX: usize = 64;
 /// Maximum addresses that are retained of the peers without a name.
 const ADDRESSES_MAX: usize = 16;
 
@@ -77,6 +80,11 @@ pub struct Edge {
     #[n(4)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<CalledPort>,
+    /// `HOST:PORT` or [`OTHER_PEERS`], if the calls leave the cluster. The host is an address if it has no name.
+    #[doc(hidden)]
+    #[n(5)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
 }
 
 /// A port of a called application.
@@ -106,8 +114,22 @@ impl CalledPort {
 impl Edge {
     /// Creates an edge.
     pub fn new(service: impl Into<String>, direction: Direction, peer: impl Into<String>, is_mtls: bool) -> Self {
-        Self { service: service.into(), direction, peer: peer.into(), is_mtls, port: None }
+        Self { service: service.into(), direction, peer: peer.into(), is_mtls, port: None, host: None }
     }
+}
+
+/// Whether `name` is a host name in lower case, without a final dot. No other name from DNS or a client is retained.
+#[doc(hidden)]
+pub fn is_host_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'))
+    };
+    // Otherwise it could be an address.
+    let ends_in_a_name =
+        name.rsplit('.').next().is_some_and(|last| last.starts_with(|first: char| first.is_ascii_lowercase()));
+
+    name.len() <= 253 && name.split('.').all(is_label) && ends_in_a_name
 }
 
 /// What happened on an edge during an interval. A *call* is a request if the edge has any, else a connection.
@@ -127,10 +149,10 @@ pub struct Counts {
     /// Connections that failed.
     #[n(3)]
     pub failed_connections: u64,
-    /// Inbound calls that were denied.
+    /// Inbound calls that were denied, or outbound ones that an egress policy denied.
     #[n(4)]
     pub denied: u64,
-    /// Inbound calls that only audit mode allowed.
+    /// Calls of those two kinds that only audit mode allowed.
     #[n(5)]
     pub audited: u64,
     /// Outbound calls that reached no instance, so that no other proxy has counted them. They are failures too.

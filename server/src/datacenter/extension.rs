@@ -82,6 +82,10 @@ impl ServerDatacenter {
                 self.members.record_pod_report(not_ready);
                 Ok(ExtendedOutcome::Done)
             }
+            ExtendedCommand::SilentPods => {
+                self.permissions.require(credential, &[Requirement::write(Resource::Operator, "")])?;
+                Ok(ExtendedOutcome::Nodes(self.members.unheard_pods()))
+            }
             ExtendedCommand::ReportServer(report) => self.serve_report(report),
             ExtendedCommand::Leave { node, node_id, server } => {
                 crate::login::succession::check_leave(self, credential, &node).await?;

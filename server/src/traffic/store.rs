@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lictor_types::Timestamp;
-use lictor_types::traffic::{Counts, Edge, Gap, GapKind, ObservedEdge};
+use lictor_types::traffic::{Counts, Edge, Gap, GapKind, HOSTS_MAX, OTHER_PEERS, ObservedEdge};
 
 use super::series::{Resolution, Series};
 
@@ -77,7 +77,7 @@ impl Store {
     }
 
     /// Adds what the proxy on `node` has counted.
-    pub(super) fn add(&mut self, now: Timestamp, tenant: &Tenant, node: &str, edge: Edge, counts: &Counts) {
+    pub(super) fn add(&mut self, now: Timestamp, tenant: &Tenant, node: &str, mut edge: Edge, counts: &Counts) {
         // The next owner of a name must not see the calls of the last one.
         if self.services.get(&edge.service).is_none_or(|service| service.tenant != *tenant) {
             let service = Service { tenant: tenant.clone(), loss_at: None, edges: BTreeMap::new() };
@@ -87,6 +87,10 @@ impl Store {
             }
         }
         let Some(service) = self.services.get_mut(&edge.service) else { return };
+        if !service.has_room_for(&edge) {
+            edge.host = Some(OTHER_PEERS.to_owned());
+        }
+
         let before = service.edges.get(&edge).map_or(0, |history| history.bytes_with(&edge, node));
         let history = service.edges.entry(edge.clone()).or_insert_with(|| EdgeHistory::new(now));
         history.add(now, node, counts);
@@ -218,6 +222,13 @@ impl Store {
 }
 
 impl Service {
+    /// Each pod limits its hosts, but the pods of a service may call different ones.
+    fn has_room_for(&self, edge: &Edge) -> bool {
+        let is_named = |edge: &&Edge| edge.host.as_ref().is_some_and(|host| host != OTHER_PEERS);
+
+        edge.host.is_none() || self.edges.contains_key(edge) || self.edges.keys().filter(is_named).count() < HOSTS_MAX
+    }
+
     fn bytes(&self, name: &str) -> usize {
         let edges: usize = self.edges.iter().map(|(edge, history)| history.bytes(edge)).sum();
         // The tenant's entry is counted with each of its services.
@@ -275,8 +286,8 @@ impl EdgeHistory {
     }
 
     fn own_bytes(&self, edge: &Edge) -> usize {
-        let heap = edge.service.len() + edge.peer.len() + self.total.series.heap_bytes() + self.hourly.heap_bytes();
-        size_of::<(Edge, Self)>() + ENTRY_OVERHEAD + heap
+        let names = edge.service.len() + edge.peer.len() + edge.host.as_ref().map_or(0, String::len);
+        size_of::<(Edge, Self)>() + ENTRY_OVERHEAD + names + self.total.series.heap_bytes() + self.hourly.heap_bytes()
     }
 }
 
@@ -398,5 +409,21 @@ mod tests {
         store.add(at(1), &Tenant::Namespace("blog".into()), "pod", edge, &Counts::default());
         assert_eq!(requests(&store, "api", window(Resolution::Recent, at(1), RECENT_WINDOW)), 0);
         assert_eq!(store.bytes, recount(&store));
+    }
+
+    #[test]
+    fn hosts_beyond_the_limit_of_a_service_count_together() {
+        let mut store = Store::new(usize::MAX);
+        let tenant = Tenant::Namespace("shop".into());
+
+        for number in (0..HOSTS_MAX + 5).chain([0]) {
+            let mut edge = Edge::new("orders", lictor_types::traffic::Direction::Outbound, "", false);
+            edge.host = Some(format!("{number}.example.com:443"));
+            store.add(Timestamp(1), &tenant, &format!("pod-{number}"), edge, &Counts::default());
+        }
+
+        let edges = &store.services["orders"].edges;
+        let others = edges.iter().find(|(edge, _)| edge.host.as_deref() == Some(OTHER_PEERS)).unwrap().1;
+        assert_eq!((edges.len(), others.nodes.len()), (HOSTS_MAX + 1, 5));
     }
 }

@@ -71,7 +71,9 @@ impl Step {
         match self {
             Self::LoggingIn => "logging in to the servers",
             Self::AwaitingCertificates => "waiting for the leaf certificate of each service",
-            Self::AwaitingAddressTable => "waiting for the address table, which the operator publishes",
+            Self::AwaitingAddressTable => {
+                "waiting for the address table and any egress policies, which the operator publishes"
+            }
             Self::AwaitingIntentions => "waiting for the intentions of each service",
             Self::Registering => "registering in the catalog",
             Self::Started => "started",
@@ -187,7 +189,7 @@ impl Health {
             return reply;
         }
         if method == "GET"
-            && let Some(reply) = self.serve_diagnosis(path, from)
+            && let Some(reply) = self.serve_diagnosis(path, from).await
         {
             return reply;
         }
@@ -295,6 +297,7 @@ mod tests {
                 prober: crate::pod::probe::Prober { address: here, resolver: lictor_runtime::Resolver::from_system() },
                 application: here.into(),
                 listening: crate::pod::port_health::ListeningPorts::new(here.into()),
+                egress: Arc::default(),
                 hold_limit: LIMIT,
                 restart: Arc::default(),
                 workers: lictor_proxy::Workers::default(),

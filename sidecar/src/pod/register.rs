@@ -264,7 +264,7 @@ impl Registrations {
             meta: self
                 .any_port_meta(spec)
                 .chain(self.direct_ports_meta(spec))
-                .chain([(FEATURES_KEY.into(), "http,traffic,peers,guards,ports".into())])
+                .chain([(FEATURES_KEY.into(), "http,traffic,peers,guards,ports,egress".into())])
                 .collect(),
             // Check the application, not the proxy: callers select by the proxy instance, which is useless without its
             // application. The node's health covers the proxy itself.

@@ -57,7 +57,7 @@ use super::restart::Restart;
 use super::settings::PodSettings;
 use crate::saved_state::SavedState;
 use crate::settings::SidecarSettings;
-use crate::transparent::Transparent;
+use crate::transparent::{Egress, Transparent};
 use gateway::{GatewayStatus, ServeGateway};
 use simulated::Simulation;
 
@@ -124,6 +124,7 @@ struct Shared {
     pod: PodSettings,
     application: ApplicationAddresses,
     listening: Arc<ListeningPorts>,
+    egress: Arc<OnceLock<Arc<Egress>>>,
     node_id: String,
     deps: ClientDeps,
     tls: Tls,
@@ -418,6 +419,7 @@ impl Shared {
             pod,
             application,
             listening,
+            egress: Arc::default(),
             deps,
             tls,
             drain: Drain::new(),
@@ -472,6 +474,7 @@ impl Shared {
                 prober: self.prober(),
                 application: self.application.clone(),
                 listening: Arc::clone(&self.listening),
+                egress: Arc::clone(&self.egress),
                 hold_limit: added_hold.unwrap_or(self.settings.drain_limit / 2),
                 restart: Arc::clone(&self.restart),
                 workers: self.pod.workers.clone(),

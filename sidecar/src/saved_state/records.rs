@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use lictor_proxy::outbound::egress::AddressStore;
+use lictor_route_table::egress::Lookup;
 use lictor_rpc::enrollment::LoginStore;
 use lictor_rpc::stream::TopicStore;
 use lictor_types::rpc::LoginGrant;
@@ -14,6 +16,7 @@ use super::SavedState;
 
 const LOGIN: &str = "login";
 const TABLE: &str = "table";
+const HOSTS_PREFIX: &str = "hosts-";
 const LEAF_PREFIX: &str = "leaf-";
 const TOPIC_PREFIX: &str = "topic-";
 
@@ -116,6 +119,29 @@ impl TopicStore for SavedState {
 
     fn load(&self) -> Vec<Vec<u8>> {
         self.names(TOPIC_PREFIX).iter().filter_map(|name| self.read(name)).collect()
+    }
+}
+
+/// A record is a list of addresses, each with the names of one lookup and whether that was a Service's.
+impl AddressStore for SavedState {
+    fn save(&self, shard: u8, addresses: Vec<(IpAddr, Lookup)>) {
+        let name = format!("{HOSTS_PREFIX}{shard}");
+        let record =
+            Vec::from_iter(addresses.iter().map(|(address, lookup)| (*address, lookup.as_str(), lookup.is_of_service)));
+
+        if record.is_empty() { self.remove(&name) } else { self.write(&name, &encoding::encode(&record)) }
+    }
+
+    fn load(&self, shard: u8) -> Vec<(IpAddr, Lookup)> {
+        let record = self.read(&format!("{HOSTS_PREFIX}{shard}")).unwrap_or_default();
+        let addresses: Vec<(IpAddr, String, bool)> = encoding::decode(&record).unwrap_or_default();
+
+        let restore = |(address, names, is_of_service): (IpAddr, String, bool)| {
+            let mut lookup = Lookup::new(&names);
+            lookup.is_of_service = is_of_service;
+            (address, lookup)
+        };
+        addresses.into_iter().map(restore).collect()
     }
 }
 

@@ -6,9 +6,10 @@
 //! The hostname of a destination gets its virtual address instead.
 //!
 //! A ClusterIP in a response counts as in use, so that its row is on its way before the application dials it. One
-//! without ready endpoints is [marked](super::unready) first.
+//! without ready endpoints is [marked](super::unready) first. An address outside the cluster is recorded with its names.
 
 mod addresses;
+mod lookups;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hickory_proto::rr::RecordType;
 use lictor_agent_core::Agent;
 use lictor_dns::DnsHandler;
 use lictor_dns::resolve::{Transport, reply_with};
@@ -33,8 +35,11 @@ use tokio::time::{sleep, timeout};
 
 use super::Table;
 use super::destinations::Destinations;
+use super::egress::Egress;
 use super::unready::UnreadyServices;
 use super::usage::Usage;
+use lookups::Answers;
+pub(super) use lookups::service_domain;
 
 /// The port of name servers.
 pub(super) const PORT: u16 = 53;
@@ -62,6 +67,7 @@ pub(super) struct RelayInputs {
     pub(super) table: watch::Receiver<Table>,
     pub(super) usage: Arc<Usage>,
     pub(super) destinations: Arc<Destinations>,
+    pub(super) egress: Arc<Egress>,
     pub(super) unready: Option<Arc<UnreadyServices>>,
     pub(super) marker: Option<Marker>,
 }
@@ -98,10 +104,8 @@ pub(super) fn serve(
     if sockets.is_empty() {
         return Ok(());
     }
-    // Without the file there are no name servers, which the warning covers.
-    let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let name_servers = lictor_redirect::name_servers(&resolv_conf).into_iter().map(|it| SocketAddr::new(it, PORT));
-    let name_servers: Vec<_> = name_servers.collect();
+    let resolv_conf = resolv_conf();
+    let name_servers = name_servers(&resolv_conf);
     if name_servers.is_empty() {
         tracing::warn!("/etc/resolv.conf lists no name server; only .consul names resolve");
     }
@@ -124,6 +128,27 @@ pub(super) fn serve(
     Ok(())
 }
 
+/// Without the file there are no name servers.
+pub(super) fn resolv_conf() -> String {
+    std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()
+}
+
+pub(super) fn name_servers(resolv_conf: &str) -> Vec<SocketAddr> {
+    lictor_redirect::name_servers(resolv_conf).into_iter().map(|server| SocketAddr::new(server, PORT)).collect()
+}
+
+/// What the relay would record for the absolute name `name`: its IPv4 addresses, or else those of IPv6.
+pub(super) async fn look_up(egress: &Egress, name: &str) -> Option<Answers> {
+    for kind in [RecordType::A, RecordType::AAAA] {
+        let response = relay_udp(&egress.name_servers, &lookups::query(name, kind)?).await?;
+        if let Some(answers) = lookups::parse(&response, egress.service_domain.as_deref()) {
+            return Some(answers);
+        }
+    }
+
+    None
+}
+
 impl Relay {
     /// Sends the application's queries straight to its name servers once the sidecar is about to restart. A query that no
     /// sidecar receives is lost, and the resolver repeats it only after 5 s.
@@ -133,7 +158,9 @@ impl Relay {
         loop {
             // A late response is better than a wrong one: the name servers lack these names, or have other addresses.
             let needs_sidecar = self.has_own_names.load(Ordering::Relaxed) || self.inputs.destinations.has_hostnames();
-            self.bypass(marker, !needs_sidecar);
+            // The next process would not know the addresses, and would deny a database.
+            let needs_lookups = self.inputs.egress.guard.policies().enforces_names();
+            self.bypass(marker, !needs_sidecar && !needs_lookups);
             sleep(BYPASS_INTERVAL).await;
         }
     }
@@ -181,6 +208,9 @@ impl Relay {
                 };
                 let Some(response) = response else { return };
 
+                if !is_ours {
+                    relay.record_names(&response);
+                }
                 Box::pin(relay.prepare_for(&response)).await;
                 if let Err(error) = socket.send_to(&response, client).await {
                     tracing::debug!(%error, "failed to send DNS response");
@@ -228,8 +258,29 @@ impl Relay {
                 write_message(&mut server, &query).await?;
                 read_message(&mut server).await?
             };
+            // Another server could return any address for an allowed name.
+            if !is_ours && name_server.is_some_and(|server| self.name_servers.contains(&server)) {
+                self.record_names(&response);
+            }
             self.prepare_for(&response).await;
             write_message(&mut client, &response).await?;
+        }
+    }
+
+    /// Records the addresses outside the cluster in a response of the pod's name servers.
+    fn record_names(&self, response: &[u8]) {
+        let RelayInputs { table, egress, .. } = &self.inputs;
+        let is_outside = |address| table.borrow().is_outside_cluster(address);
+        // Most responses are for Services, and need no complete parse.
+        if !addresses::in_response(response).any(is_outside) {
+            return;
+        }
+
+        let Some(Answers { lookup, addresses }) = lookups::parse(response, egress.service_domain.as_deref()) else {
+            return;
+        };
+        for (address, ttl) in addresses.into_iter().filter(|(address, _)| is_outside(*address)) {
+            egress.guard.record(address, lookup.clone(), ttl);
         }
     }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use lictor_identity::SpiffeId;
 use lictor_proxy::io::{Connections, socket};
+use lictor_proxy::outbound::egress::EgressCall;
 use lictor_proxy::outbound::{
     AddressFacts, Affinity, Attempt, Catalog, ConnectError, Dialer, Dialled, Endpoint, Evidence, FallbackLog, OnDemand,
     Pacing, Remote, Reselect, RouteContext, RoutedPort, ServiceCall, TRY_LIMIT, Transport, Upstream, race,
@@ -30,6 +31,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::destinations::Destinations;
+use super::egress::{Egress, PodNetwork};
 use super::policy::Policy;
 use super::route::{NO_RESPONSE, NO_VIRTUAL_OWNER, Peer, Route, callee, fallback_reason, is_redirected, route};
 use super::scopes::{Followed, Scopes};
@@ -42,7 +44,7 @@ const HOLD_LIMIT: Duration = Duration::from_secs(2);
 /// Maximum connections that wait for their route.
 const MAX_HELD: usize = 1024;
 /// Connect timeout outside the mesh. The application's own does not apply, because its connect has succeeded.
-const PLAIN_CONNECT_LIMIT: Duration = Duration::from_secs(15);
+pub(super) const PLAIN_CONNECT_LIMIT: Duration = Duration::from_secs(15);
 
 const MESH_ONLY: &str = "the destination is outside the mesh, and the mesh config entry sets meshDestinationsOnly";
 
@@ -52,7 +54,8 @@ pub(crate) struct Redirected {
     pub(super) on_demand: Arc<OnDemand>,
     scopes: Scopes,
     destinations: Arc<Destinations>,
-    catalog: Catalog,
+    egress: Arc<Egress>,
+    catalog: Arc<Catalog>,
     table: watch::Receiver<Table>,
     usage: Arc<Usage>,
     policy: watch::Receiver<Policy>,
@@ -105,7 +108,7 @@ impl Redirected {
         origin: Origin,
         (table, usage): (watch::Receiver<Table>, Arc<Usage>),
         policy: watch::Receiver<Policy>,
-        destinations: Arc<Destinations>,
+        (destinations, egress): (Arc<Destinations>, Arc<Egress>),
     ) -> Arc<Self> {
         let (on_demand, current) = (Arc::new(OnDemand::new(dialer.clone(), watcher.clone(), own)), policy.clone());
         let allows_plain = Box::new(move || !current.borrow().is_mesh_only());
@@ -115,7 +118,8 @@ impl Redirected {
             dialer,
             on_demand,
             destinations,
-            catalog: Catalog::new(watcher),
+            egress,
+            catalog: Arc::new(Catalog::new(watcher)),
             table,
             usage,
             policy,
@@ -130,17 +134,18 @@ impl Redirected {
                 upkeep.on_demand.drop_idle(),
                 upkeep.catalog.watch_virtual_addresses(),
                 upkeep.scopes.run(),
-                upkeep.follow_port_choice(),
+                upkeep.follow_defaults(),
             );
         });
         redirected
     }
 
-    /// Applies `inbound_port_only` now and after each change.
-    async fn follow_port_choice(&self) {
+    /// Applies `inbound_port_only` and the access log now and after each change.
+    async fn follow_defaults(&self) {
         let mut policy = self.policy.clone();
         loop {
             self.dialer.set_inbound_port_only(policy.borrow_and_update().is_inbound_port_only());
+            self.egress.guard.set_access_log(policy.borrow().access_log());
             if policy.changed().await.is_err() {
                 return;
             }
@@ -296,6 +301,10 @@ impl Redirected {
                 None => self.way_to(dialled, false).await?,
             },
         };
+        if let Some(call) = self.egress_call(dialled, &way) {
+            return Ok(Remote::Egress(call));
+        }
+
         let dial = |way: Way| async move {
             let limit = if matches!(way, Way::Mesh(..)) { TRY_LIMIT } else { PLAIN_CONNECT_LIMIT };
             let attempt = timeout(limit, self.dial(dialled, dialled, way)).await;
@@ -310,6 +319,30 @@ impl Redirected {
             (attempt, tries) = (dial(other).await?, 2);
         }
         attempt.map_err(|source| ConnectError::Unreachable { tries, address: dialled.to_string(), source })
+    }
+
+    /// The call to `dialled`, if that leaves the cluster and `meshDestinationsOnly` does not reject it outright.
+    fn egress_call(&self, dialled: SocketAddr, way: &Way) -> Option<EgressCall> {
+        let Way::Plain(evidence) = way else { return None };
+        let needs_admin = self.is_closed_by_mesh(dialled);
+        if !self.egress.governs(dialled) || needs_admin && !self.egress.guard.policies().is_enforced_by_admin() {
+            return None;
+        }
+
+        let network = PodNetwork {
+            table: self.table.clone(),
+            resolver: self.dialer.resolver().clone(),
+            catalog: Arc::clone(&self.catalog),
+            evidence: evidence.map(|evidence| (dialled.ip(), evidence)),
+        };
+        Some(EgressCall::new(Arc::clone(&self.egress.guard), dialled, Box::new(network), needs_admin))
+    }
+
+    /// Whether `meshDestinationsOnly` applies to a plain connection for `dialled`.
+    fn is_closed_by_mesh(&self, dialled: SocketAddr) -> bool {
+        let is_dns = self.origin.redirects_dns && dialled.port() == dns::PORT;
+
+        !is_dns && self.policy.borrow().is_mesh_only()
     }
 
     /// Connects to the session's one of `peers`, or a random one, retrying on others.
@@ -400,7 +433,6 @@ impl Redirected {
 
     /// Connects to `address` for a call to `dialled`.
     async fn dial(&self, dialled: SocketAddr, address: SocketAddr, way: Way) -> Attempt<Remote> {
-        let is_dns = self.origin.redirects_dns && dialled.port() == dns::PORT;
         match way {
             Way::Mesh(pod, service) => {
                 let inbound = SocketAddr::new(pod, service.inbound_port).to_string();
@@ -412,7 +444,7 @@ impl Redirected {
                 let stream = self.dialer.handshake_with_pod(&inbound, &expected, port, direct).await?;
                 Ok(stream.map(Remote::Mesh))
             }
-            Way::Plain(_) if !is_dns && self.policy.borrow().is_mesh_only() => Err(ConnectError::Refused(MESH_ONLY)),
+            Way::Plain(_) if self.is_closed_by_mesh(dialled) => Err(ConnectError::Refused(MESH_ONLY)),
             Way::Plain(evidence) => {
                 let stream = socket::dial(address, PLAIN_CONNECT_LIMIT).await;
                 if let (Some(evidence), Ok(_)) = (evidence, &stream) {

@@ -1,5 +1,6 @@
 //! The config entries that govern transparent mode: `mesh`, `proxy-defaults` and the pod's `service-defaults`.
 
+use lictor_proxy_config::AccessLog;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_types::address_table::ALWAYS_ACCEPT_CONNECTIONS;
 use lictor_types::config_entry::ConfigEntryKey;
@@ -63,6 +64,11 @@ impl Policy {
     /// Whether `connect` succeeds for a Service without ready endpoints too.
     pub(super) fn always_accepts_connections(&self) -> bool {
         self.is_on(ALWAYS_ACCEPT_CONNECTIONS)
+    }
+
+    /// The access log of all proxies, if it is enabled.
+    pub(super) fn access_log(&self) -> Option<AccessLog> {
+        AccessLog::from_settings(self.view::<ProxyDefaults>(GLOBAL)?.access_logs.json())
     }
 
     /// Reads a switch in the `Config` of `proxy-defaults`.

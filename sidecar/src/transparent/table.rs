@@ -15,7 +15,7 @@ use lictor_proxy::telemetry::Counters;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::datacenter::unexpected_answer;
 use lictor_runtime::Cidr;
-use lictor_types::address_table::{AddressEntry, Cursor, ExtendedHeader, Header, Page, Row, RowOptions};
+use lictor_types::address_table::{AddressEntry, Cursor, ExtendedHeader, Page, Row, RowOptions};
 use lictor_types::encoding::{self, DecodeError};
 use lictor_types::gateway::VIRTUAL_NETWORK;
 use lictor_types::{Answer, ApiError, Block, Index, Query, QueryOptions, ServiceName};
@@ -40,6 +40,8 @@ pub(super) struct Table {
     header: Vec<u8>,
     service_ranges: Vec<Cidr>,
     pod_ranges: Vec<Cidr>,
+    /// The names of the scopes that have egress policies.
+    egress_scopes: Vec<String>,
     /// Present while the table is read on demand.
     partial: Option<Partial>,
 }
@@ -103,6 +105,15 @@ impl Table {
         matches!(address, IpAddr::V4(it) if it >= VIRTUAL_NETWORK) && !self.is_in_pod_range(address)
     }
 
+    /// Whether `address` is neither a Service's nor a pod's, as far as the table shows.
+    pub(super) fn is_outside_cluster(&self, address: IpAddr) -> bool {
+        !(self.rows.contains_key(&address) || self.is_in_service_range(address) || self.is_in_pod_range(address))
+    }
+
+    pub(super) fn has_egress_scope(&self, name: &str) -> bool {
+        self.egress_scopes.iter().any(|listed| listed == name)
+    }
+
     pub(super) fn row_count(&self) -> usize {
         self.rows.len()
     }
@@ -138,7 +149,7 @@ impl Table {
 
     /// Takes the header of a table that is read on demand. The rows stay until [`Table::retain`].
     pub(super) fn set_header_on_demand(&mut self, header: &ExtendedHeader) {
-        (self.service_ranges, self.pod_ranges) = (parse(&header.service_ranges), parse(&header.pod_ranges));
+        self.take_header(header);
         let ranges = parse(header.on_demand_ranges.as_deref().unwrap_or_default());
         let responses = self.partial.take().map(|it| it.responses).unwrap_or_default();
         self.partial = Some(Partial { ranges, responses });
@@ -173,10 +184,16 @@ impl Table {
         self.partial.as_ref()?.responses.get(&address)
     }
 
+    fn take_header(&mut self, header: &ExtendedHeader) {
+        self.service_ranges = parse(&header.service_ranges);
+        self.pod_ranges = parse(&header.pod_ranges);
+        self.egress_scopes.clone_from(&header.egress_scopes);
+    }
+
     fn set_header(&mut self, encoded: &[u8]) {
-        match encoding::decode::<Header>(encoded) {
+        match encoding::decode::<ExtendedHeader>(encoded) {
             Ok(header) => {
-                (self.service_ranges, self.pod_ranges) = (parse(&header.service_ranges), parse(&header.pod_ranges));
+                self.take_header(&header);
                 self.header = encoded.into();
             }
             Err(error) => tracing::error!(%error, "ignoring invalid header of the address table"),

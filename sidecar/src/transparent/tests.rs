@@ -1,6 +1,7 @@
 //! Tests of transparent mode behind the redirection, over loopback: the test names the dialled address itself.
 
 mod direct;
+mod egress;
 mod on_demand;
 mod routing;
 mod services;
@@ -111,6 +112,7 @@ struct Mesh {
     usage: Arc<Usage>,
     policy: watch::Sender<Policy>,
     redirected: Arc<Redirected>,
+    egress: Arc<Egress>,
     web: PodService,
     extra_port: u16,
     counters: Arc<Counters>,
@@ -146,9 +148,11 @@ impl Mesh {
             Origin { address: ip(POD), node: Some("here".into()), namespace: "apps".into(), redirects_dns: true };
         let usage = Arc::<Usage>::default();
         let addresses = (table.subscribe(), Arc::clone(&usage));
+        let egress = Arc::new(Egress::new(table.subscribe(), origin.clone(), vec!["api".into()]));
+        let outside = (Arc::default(), Arc::clone(&egress));
         let redirected =
-            Redirected::start(dialer, servers.watcher(), own, origin, addresses, policy.subscribe(), Arc::default());
-        Self { servers, table, usage, policy, redirected, web, extra_port, counters, inbound, tasks }
+            Redirected::start(dialer, servers.watcher(), own, origin, addresses, policy.subscribe(), outside);
+        Self { egress, servers, table, usage, policy, redirected, web, extra_port, counters, inbound, tasks }
     }
 
     fn publish(&self, address: &str, row: Row) {

@@ -10,6 +10,8 @@ export interface Workload {
   Service: string;
   /** Present for a gateway of any kind. */
   Gateway?: boolean;
+  /** `HOST:PORT` or `(other)`, for a destination outside the cluster. */
+  Host?: string;
 }
 
 export interface Metrics {

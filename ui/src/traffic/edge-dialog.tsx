@@ -63,7 +63,7 @@ function Details({ dc, edge, now }: { dc: string; edge: Edge; now: number }) {
       <Flags summary={summary} />
       <Facts of={{ "Rate": summary.rate, "Requests": count(edge.Requests), "Connections": count(edge.Connections), "Failed": count(edge.Failed), "Denied": count(edge.Denied), "Audited": count(edge.Audited) }} />
       <Facts of={{ p50: millis(edge.P50Millis), p95: millis(edge.P95Millis), p99: millis(edge.P99Millis) }} />
-      <Facts of={{ "Transport": isPlain ? "plain text" : "mTLS", "Sent": bytes(edge.RequestBytes), "Received": bytes(edge.ResponseBytes), "Last seen": age(now - edge.LastSeen) }} />
+      <Facts of={{ "Transport": Destination.Host ? "as the application sends it" : isPlain ? "plain text" : "mTLS", "Sent": bytes(edge.RequestBytes), "Received": bytes(edge.ResponseBytes), "Last seen": age(now - edge.LastSeen) }} />
       {edge.Addresses && <Facts of={{ Addresses: edge.Addresses.join(", ") }} />}
       <p class="inline">
         {[...new Map([Source, Destination].filter(isService).map((it) => [it.Service, it])).values()].map((workload) => (
@@ -84,7 +84,13 @@ function Details({ dc, edge, now }: { dc: string; edge: Edge; now: number }) {
   );
 }
 
-function plainTextAdvice({ Source, Destination, Denied }: Edge): string {
+function plainTextAdvice({ Source, Destination, Denied, Audited }: Edge): string {
+  if (Destination.Host) {
+    const command = `kubectl lictor egress suggest -n ${Source.Namespace}`;
+    if (Denied > 0) return `An EgressPolicy has denied calls to this host. To allow it, run ${command} --include-denied.`;
+    if (Audited > 0) return `Only audit mode allows calls to this host. To allow it, run ${command}.`;
+    return "These calls leave the cluster, so no intention applies to them. An EgressPolicy can restrict them.";
+  }
   if (isService(Source)) return "These calls leave the mesh without mTLS, so no intention applies to them.";
   const outcome = Denied > 0 ? `so no intention can allow it, and ${fullName(Destination)} accepts only mTLS` : "so no intention applies to it";
   return `The caller has no identity, ${outcome}. Add it to the mesh; on Kubernetes, annotate its pods with lictor.dev/inject: "true".`;

@@ -71,3 +71,13 @@ test("cycles, loops and any mix of namespaces get a layout in which no nodes ove
     expect([...layout.links.values()].filter(({ path }) => path.includes("NaN"))).toEqual([]);
   }
 });
+
+test("each host outside the cluster is a node, except in an overview", () => {
+  const call = (Host: string, Denied: number): Edge => edge("shop_web", "", { Destination: { Namespace: "", Service: "", Host }, MTLSShare: 0, Denied });
+  const calls = [call("a.example:443", 0), call("b.example:443", 100), call("(other)", 0)];
+
+  const { links } = build(calls);
+  expect(links.map(({ title }) => title)).toEqual(["web.shop to Other hosts", "web.shop to a.example:443", "web.shop to b.example:443"]);
+  expect(links.map(({ summary }) => summary.flags.map(({ flag }) => flag.name))).toEqual([[], [], ["denied"]]);
+  expect(build(calls, { isCollapsed: true }).links.map(({ title }) => title)).toEqual(["namespace shop to Outside the mesh"]);
+});

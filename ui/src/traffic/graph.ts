@@ -58,7 +58,7 @@ export interface MapGraph {
   isCollapsed: boolean;
 }
 
-export const edgeId = ({ Source, Destination, MTLSShare }: Edge) => JSON.stringify([Source.Service, Destination.Service, MTLSShare > 0]);
+export const edgeId = ({ Source, Destination, MTLSShare }: Edge) => JSON.stringify([Source.Service, Destination.Host ?? Destination.Service, MTLSShare > 0]);
 
 const isFocused = ({ namespace, service, search }: Scope) => Boolean(namespace || service || search.trim());
 
@@ -124,6 +124,9 @@ export function buildGraph(edges: Edge[], scope: Scope, drawn: ReadonlySet<strin
 function createNode(workload: Workload, side: string, scope: Scope, isCollapsed: boolean): MapNode {
   const { Namespace, Service } = workload;
   const node = { workload, label: shortName(workload), group: "", isFocus: false, services: new Set<string>(), inner: [] };
+  // An overview has one node for all hosts.
+  if (workload.Host && isCollapsed && !isFocused(scope)) return createNode({ Namespace, Service }, side, scope, isCollapsed);
+  if (workload.Host) return { ...node, id: `host ${workload.Host}`, kind: "placeholder" };
   // One node for both sides would suggest that unrelated peers are the same.
   if (!isService(workload)) return { ...node, id: `${side} ${Service}`, kind: "placeholder" };
   const isInFocus = isFocused(scope) && isFocus(scope, workload);

@@ -22,7 +22,7 @@ const WINDOWS = new Map([
 
 export function MapPage({ dc }: { dc: string }) {
   const { scope, period, set, focus } = useScope();
-  const { answer, table, error, offReason } = useTraffic<Edge>(dc, { window: period });
+  const { answer, table, error, offReason } = useTraffic<Edge>(dc, { window: period, hosts: "true" });
   const drawn = useRef<ReadonlySet<string>>(new Set());
   const rows = useMemo(() => select(table?.Rows ?? [], scope), [table, scope]);
   const graph = useMemo(() => buildGraph(rows.map(({ edge }) => edge), scope, drawn.current), [rows]);

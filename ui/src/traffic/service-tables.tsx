@@ -18,7 +18,7 @@ interface Props {
 }
 
 export function ServiceTables({ dc, service }: { dc: string; service: string }) {
-  const { table, error } = useTraffic<Edge>(dc, { window: "15m", service });
+  const { table, error } = useTraffic<Edge>(dc, { window: "15m", service, hosts: "true" });
   const edgesWith = (end: Props["peer"]): Edge[] => table?.Rows.filter((edge) => edge[end].Service === service.toLowerCase()) ?? [];
   return (
     <>
@@ -56,7 +56,7 @@ function Calls({ dc, title, peer, edges }: Props) {
                       {fullName(edge[peer])}
                     </Link>
                   ) : (
-                    (edge.Addresses?.join(", ") ?? fullName(edge[peer]))
+                    ((edge[peer].Host ? undefined : edge.Addresses?.join(", ")) ?? fullName(edge[peer]))
                   )}
                 </td>
                 <td>{summary.rate}</td>

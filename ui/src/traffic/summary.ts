@@ -31,15 +31,18 @@ export interface Summary {
   p95: string | undefined;
 }
 
-export function summarize(edges: Row[]): Summary {
-  const sum = (of: (edge: Row) => number) => edges.reduce((total, edge) => total + of(edge), 0);
+type Summed = Row & { Destination?: Workload };
+
+export function summarize(edges: Summed[]): Summary {
+  const sum = (of: (edge: Summed) => number) => edges.reduce((total, edge) => total + of(edge), 0);
   // A connection that was opened before the window has bytes in it, but no call.
   const weight = (edge: Row) => Math.max(edge.Calls, 1);
   const calls = sum(weight) || 1;
   const shares = {
     denied: sum((edge) => edge.Denied) / calls,
     audited: sum((edge) => edge.Audited) / calls,
-    plain: sum((edge) => weight(edge) * (1 - edge.MTLSShare)) / calls,
+    // The mesh does not know whether the application encrypts a call that leaves the cluster.
+    plain: sum((edge) => (edge.Destination?.Host ? 0 : weight(edge) * (1 - edge.MTLSShare))) / calls,
     failed: sum((edge) => edge.Failed) / calls,
   };
   const isFlagged = ({ name }: Flag) => (name === "failed" ? shares.failed >= FAILED_SHARE_MIN : shares[name] > 0);
@@ -79,9 +82,11 @@ export const pageOf = (workload: Workload): View => (sourceOf(workload).Peer ? {
 /** Whether the mesh name is `NAMESPACE_NAME`. */
 export const isNamespaced = ({ Namespace, Service }: Workload) => Namespace !== "" && Service.startsWith(`${Namespace}_`);
 
+const hostName = ({ Host }: Workload): string | undefined => (Host === "(other)" ? "Other hosts" : Host);
+
 /** The name within its namespace. */
 export const shortName = (workload: Workload) =>
-  PLACEHOLDERS.get(workload.Service) ?? (isNamespaced(workload) ? workload.Service.slice(workload.Namespace.length + 1) : workload.Service);
+  hostName(workload) ?? PLACEHOLDERS.get(workload.Service) ?? (isNamespaced(workload) ? workload.Service.slice(workload.Namespace.length + 1) : workload.Service);
 
 /** As the commands print and accept it. */
 export const fullName = (workload: Workload) => (isNamespaced(workload) ? `${shortName(workload)}.${workload.Namespace}` : shortName(workload));

@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 
 use lictor_types::policy::{
-    HeaderModifiers, RouteDestination, ServiceDefaults, ServiceResolver, ServiceRouter,
-    ServiceSplitter, Verbatim,
+    HeaderModifiers, RouteDestination, ServiceDefaults, ServiceResolver, ServiceRouter, ServiceSplitter, Verbatim,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -278,7 +277,8 @@ mod tests {
 
     #[test]
     fn mistyped_sibling_does_not_hide_direct_dialing() {
-        let proxy = |is_direct| json!({"TransparentProxy": {"DialedDirectly": is_direct, "OutboundListenerPort": "15001"}});
+        let proxy =
+            |is_direct| json!({"TransparentProxy": {"DialedDirectly": is_direct, "OutboundListenerPort": "15001"}});
 
         assert!(dialed_directly("web", &proxy(true)).is_some());
         assert!(dialed_directly("web", &proxy(false)).is_none());

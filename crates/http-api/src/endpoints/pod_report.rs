@@ -1,13 +1,13 @@
-//! `/v1/internal/pod-report`: what Kubernetes knows about the pods. A Lictor extension.
+//! `/v1/internal/pod-report`: what Kubernetes and the leader know about the pods. A Lictor extension.
 
 use std::collections::BTreeSet;
 
-use lictor_rpc::extension::ExtendedCommand;
+use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
 use serde::Deserialize;
 
 use crate::body::JsonBody;
-use crate::error::{HandlerResult, HttpError};
-use crate::extract::Caller;
+use crate::error::{HandlerResult, HttpError, unexpected};
+use crate::extract::{Caller, ReadContext};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -21,4 +21,12 @@ pub(crate) async fn put(caller: Caller, JsonBody(body): JsonBody) -> HandlerResu
         .map_err(|error| HttpError::bad_request(format!("invalid pod report: {error}")))?;
     caller.datacenter().execute(&caller.credential, ExtendedCommand::ReportPods(not_ready)).await?;
     Ok(http::Response::default())
+}
+
+/// `GET /v1/internal/pod-report`: the nodes of the pods that no server hears.
+pub(crate) async fn get(ctx: ReadContext) -> HandlerResult {
+    match ctx.datacenter().execute(&ctx.credential, ExtendedCommand::SilentPods).await? {
+        ExtendedOutcome::Nodes(nodes) => ctx.json(&nodes),
+        _ => unexpected(),
+    }
 }

@@ -16,8 +16,16 @@ const DEFAULT_WINDOW: Duration = Duration::from_secs(60);
 /// `GET /v1/internal/traffic`: the merge of all servers, as far as the token may read it.
 pub(crate) async fn read(ctx: ReadContext) -> HandlerResult {
     let (query, group_by) = parse(&ctx.params)?;
-    let observation = ctx.datacenter().traffic(&ctx.credential, TrafficCall::Read(query)).await?;
+    let mut observation = ctx.datacenter().traffic(&ctx.credential, TrafficCall::Read(query)).await?;
     let is_filtered = observation.is_filtered;
+
+    // Released clients expect one row for all calls that leave the mesh.
+    if !ctx.params.has("hosts") {
+        for observed in &mut observation.edges {
+            observed.edge.host = None;
+        }
+    }
+
     let group = if ctx.params.has("ports") { Table::by_port } else { Table::of };
 
     ctx.json_list(&group(observation, group_by), is_filtered)

@@ -1,18 +1,16 @@
 //! Reads a ClientHello, and of it only the name: a backend that terminates TLS itself decides on the rest.
 
 use std::io;
-use std::net::IpAddr;
 
 use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::io::client_hello::{CLIENT_HELLO, HANDSHAKE, extensions, vector};
+use crate::io::client_hello::{CLIENT_HELLO, HANDSHAKE, hostname, server_name, vector};
 
 /// The most bytes that are read, with their record headers. rustls buffers no more.
 pub(super) const BYTES_MAX: usize = 64 * 1024 - 1;
 /// The TLS record of the fatal alert `decode_error`.
 const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
-const SERVER_NAME: [u8; 2] = [0, 0];
 
 /// A complete ClientHello.
 #[derive(Clone)]
@@ -60,36 +58,6 @@ pub(super) async fn read(io: &mut (impl AsyncRead + Unpin)) -> Result<ClientHell
             return Ok(ClientHello { server_name: Some(name).filter(|it| !it.is_empty()), bytes });
         }
     }
-}
-
-/// The name in the body of a ClientHello, which is empty without one. `None` if it is malformed or has several.
-fn server_name(body: &[u8]) -> Option<&[u8]> {
-    let mut extensions = extensions(body)?;
-    let mut name = None;
-    while let Some(kind) = extensions.split_off(..2) {
-        let mut extension = vector(&mut extensions, 2)?;
-        if kind == SERVER_NAME {
-            let mut names = vector(&mut extension, 2)?.strip_prefix(&[0])?;
-            if name.replace(vector(&mut names, 2)?).is_some() || !names.is_empty() {
-                return None;
-            }
-        }
-    }
-    Some(name.unwrap_or_default())
-}
-
-/// The name in lower case, without the port that some clients add. An IP address counts as no name (RFC 6066).
-fn hostname(name: &[u8]) -> Option<String> {
-    let is_address = |name: &str| name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    let name = str::from_utf8(name).ok()?;
-    let host = name.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(name, |(host, _)| host);
-    if is_address(name) || is_address(host) {
-        return Some(String::new());
-    }
-    let is_valid = host.len() <= 254
-        && !host.contains("..")
-        && host.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it));
-    is_valid.then(|| host.to_ascii_lowercase())
 }
 
 impl ClientHello {

@@ -1,9 +1,12 @@
 //! The layout of a ClientHello, for listeners that decide by it before any TLS session exists.
 
+use std::net::IpAddr;
+
 /// The type of a TLS record.
 pub(crate) const HANDSHAKE: u8 = 22;
 /// The type of a handshake message.
 pub(crate) const CLIENT_HELLO: u8 = 1;
+const SERVER_NAME: [u8; 2] = [0, 0];
 const ALPN: [u8; 2] = [0, 16];
 
 /// What the start of a stream offers by ALPN.
@@ -32,8 +35,38 @@ pub(crate) fn offer<T>(bytes: &[u8], select: impl Fn(&[u8]) -> Option<T>) -> Off
     Offer::Protocols(std::iter::from_fn(|| vector(&mut protocols, 1)).find_map(select))
 }
 
+/// The name in the body of a ClientHello, which is empty without one. `None` if it is malformed or has several.
+pub(crate) fn server_name(body: &[u8]) -> Option<&[u8]> {
+    let mut extensions = extensions(body)?;
+    let mut name = None;
+    while let Some(kind) = extensions.split_off(..2) {
+        let mut extension = vector(&mut extensions, 2)?;
+        if kind == SERVER_NAME {
+            let mut names = vector(&mut extension, 2)?.strip_prefix(&[0])?;
+            if name.replace(vector(&mut names, 2)?).is_some() || !names.is_empty() {
+                return None;
+            }
+        }
+    }
+    Some(name.unwrap_or_default())
+}
+
+/// The name in lower case, without the port that some clients add. An IP address counts as no name (RFC 6066).
+pub(crate) fn hostname(name: &[u8]) -> Option<String> {
+    let is_address = |name: &str| name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let name = str::from_utf8(name).ok()?;
+    let host = name.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(name, |(host, _)| host);
+    if is_address(name) || is_address(host) {
+        return Some(String::new());
+    }
+    let is_valid = host.len() <= 254
+        && !host.contains("..")
+        && host.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it));
+    is_valid.then(|| host.to_ascii_lowercase())
+}
+
 /// The encoded extensions in the body of a ClientHello. `None` if it is malformed.
-pub(crate) fn extensions(body: &[u8]) -> Option<&[u8]> {
+fn extensions(body: &[u8]) -> Option<&[u8]> {
     // The version and the random bytes; then the session, the cipher suites and the compression methods.
     let mut rest = body.get(2 + 32..)?;
     [1, 2, 1].into_iter().try_for_each(|width| vector(&mut rest, width).map(drop))?;

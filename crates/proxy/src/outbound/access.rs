@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use lictor_route_table::egress::may_be_named;
 use tokio::net::TcpStream;
 
 use super::application_tls::ApplicationTls;
@@ -176,12 +177,7 @@ impl Egress {
 
 /// Whether a name that a tenant controls may lead to `address`. The proxy's own ports and its node's are excluded.
 fn is_external(address: IpAddr) -> bool {
-    let is_link_local = match address.to_canonical() {
-        IpAddr::V4(it) => it.is_link_local(),
-        IpAddr::V6(it) => it.is_unicast_link_local(),
-    };
-    let address = address.to_canonical();
     // Tests have no other host than this one.
-    let is_test_host = cfg!(test) && address == IpAddr::from([127, 0, 2, 2]);
-    is_test_host || !(is_link_local || address.is_loopback() || address.is_unspecified())
+    let is_test_host = cfg!(test) && address.to_canonical() == IpAddr::from([127, 0, 2, 2]);
+    is_test_host || may_be_named(address)
 }

@@ -22,6 +22,7 @@ use lictor_types::traffic::{Direction, Edge};
 use lictor_types::{Locality, ServiceName};
 use tokio::net::TcpStream;
 
+use super::egress::EgressCall;
 use super::port_choice::PortChoice;
 use super::rejections::{Rejections, Symptom};
 use crate::head::Head;
@@ -33,7 +34,7 @@ use crate::io::stream::Stream;
 use crate::io::{memory, socket};
 use crate::settings::ProxyDeps;
 use crate::telemetry::metrics::{Counters, Metrics, count};
-use crate::telemetry::{EdgeMetrics, FailureCause, Rejection};
+use crate::telemetry::{EdgeMetrics, FailureCause, OpenConnection, Rejection};
 
 /// Maximum open connections across all upstreams.
 pub const MAX_CONNECTIONS: usize = 8192;
@@ -109,6 +110,9 @@ pub enum Remote {
     Mesh(Stream),
     /// A destination outside the mesh.
     Plain(TcpStream),
+    /// A destination outside the cluster, which egress policies decide on before it is dialled.
+    #[doc(hidden)]
+    Egress(EgressCall),
 }
 
 /// What is at an address that the application has dialled, for the metrics of a connection that fails.
@@ -140,6 +144,11 @@ impl Dialer {
             own_address: None,
             ports: Arc::default(),
         }
+    }
+
+    #[doc(hidden)]
+    pub fn resolver(&self) -> &Resolver {
+        &self.resolver
     }
 
     /// Applies `inbound_port_only` of `proxy-defaults` to this dialer and its clones.
@@ -204,6 +213,7 @@ impl Dialer {
             let (mut remote, counter) = match connected {
                 Ok(Remote::Mesh(stream)) => (stream, &self.counters.carried),
                 Ok(Remote::Plain(stream)) => (stream.into(), &self.counters.plaintext),
+                Ok(Remote::Egress(call)) => return Box::pin(call.proxy(self, application, caller)).await,
                 Err(error) => {
                     return match callee() {
                         Callee::Service(service) => self.report(caller, Some(&service), Some(dialled), &error),
@@ -237,15 +247,28 @@ impl Dialer {
 
     /// Copies bytes until both sides have closed or `cut` completes. Returns whether both have closed, and the bytes
     /// carried forth and back.
-    pub(crate) async fn relay(
+    pub(crate) fn relay(
         &self,
         application: &mut Stream,
         remote: &mut Stream,
         edge: Arc<EdgeMetrics>,
         turn: Option<&Turn>,
         cut: Pin<&mut impl Future<Output = ()>>,
+    ) -> impl Future<Output = (bool, (u64, u64))> {
+        let connection = edge.open_tcp(remote.socket().peer_addr().ok());
+
+        self.relay_open(application, remote, connection, turn, cut)
+    }
+
+    /// As [`Self::relay`], for a connection that already counts as open.
+    pub(super) async fn relay_open(
+        &self,
+        application: &mut Stream,
+        remote: &mut Stream,
+        mut connection: OpenConnection,
+        turn: Option<&Turn>,
+        cut: Pin<&mut impl Future<Output = ()>>,
     ) -> (bool, (u64, u64)) {
-        let mut connection = Arc::clone(&edge).open_tcp(remote.socket().peer_addr().ok());
         let (end, bytes) = connection.copy_counted((application, remote), &self.counters.traffic, turn, cut).await;
         let is_clean = matches!(end, End::Finished);
 
@@ -255,7 +278,7 @@ impl Dialer {
                 if error.kind() == io::ErrorKind::OutOfMemory {
                     count(&self.counters.full);
                 }
-                tracing::debug!(service = edge.peer(), %error, "outbound connection failed");
+                tracing::debug!(service = connection.peer(), %error, "outbound connection failed");
                 // A socket loses its peer by a reset, which shows that the reset was not the application's.
                 if bytes.1 == 0 && remote.socket().peer_addr().is_err() {
                     self.log_reset(remote);
@@ -298,7 +321,7 @@ impl Dialer {
         }
     }
 
-    fn report_without_edge(
+    pub(super) fn report_without_edge(
         &self,
         caller: SocketAddr,
         service: Option<&ServiceName>,
@@ -319,12 +342,24 @@ impl Dialer {
 
     /// The metrics of the application's calls to `peer`, whose series have the peer `label`.
     pub(crate) fn edge(&self, peer: &str, label: &str, is_mtls: bool) -> Arc<EdgeMetrics> {
+        self.counters.edges.get(self.edge_to(peer, is_mtls), label)
+    }
+
+    /// The metrics of the application's calls to `host`, which is outside the cluster. All hosts share their series.
+    pub(super) fn edge_of_host(&self, host: String) -> Arc<EdgeMetrics> {
+        let mut edge = self.edge_to("", false);
+        edge.host = Some(host);
+
+        self.counters.edges.get(edge, "")
+    }
+
+    fn edge_to(&self, peer: &str, is_mtls: bool) -> Edge {
         let own = self.credentials.current();
         let service = match own.as_ref().map(|credential| credential.id()) {
             Some(SpiffeId::Service { service, .. }) => service.as_str(),
             _ => "",
         };
-        self.counters.edges.get(Edge::new(service, Direction::Outbound, peer, is_mtls), label)
+        Edge::new(service, Direction::Outbound, peer, is_mtls)
     }
 
     /// Counts a connection that is not carried for `service`, or else for the peer without a name.

@@ -34,6 +34,10 @@ pub struct Call {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// `HOST:PORT`, if the call leaves the cluster.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// Whether the call used mTLS.
     #[serde(rename = "MTLS")]
     pub is_mtls: bool,

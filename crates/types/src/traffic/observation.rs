@@ -65,6 +65,10 @@ pub struct Workload {
     /// Whether the service is a gateway.
     #[serde(rename = "Gateway", skip_serializing_if = "std::ops::Not::not")]
     pub is_gateway: bool,
+    /// As [`Edge::host`].
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub host: String,
 }
 
 /// The counts of one edge in the window.
@@ -125,9 +129,11 @@ impl ObservedEdge {
             service: service.into(),
             node: node.into(),
             is_gateway,
+            host: String::new(),
         };
         let own = end(namespace, &edge.service, node, self.is_gateway);
-        let peer = end(peer_namespace, &edge.peer, "", self.is_peer_gateway);
+        let host = edge.host.clone().unwrap_or_default();
+        let peer = Workload { host, ..end(peer_namespace, &edge.peer, "", self.is_peer_gateway) };
         match edge.direction {
             Direction::Inbound => (peer, own),
             Direction::Outbound => (own, peer),

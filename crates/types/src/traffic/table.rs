@@ -239,7 +239,8 @@ impl Table {
         let seconds = now.since(start.max(observed_since)).max(REPORT_INTERVAL).as_secs_f64();
         let rows = groups.into_iter().map(|(((destination, source, _), port), mut group)| {
             let counts = &mut group.total.counts;
-            let has_unnamed_end = source.iter().chain(&destination).any(|end| *end == Workload::default());
+            let is_unnamed = |end: &Workload| *end == Workload::default() || !end.host.is_empty();
+            let has_unnamed_end = source.iter().chain(&destination).any(is_unnamed);
             Row {
                 source,
                 destination,

@@ -250,6 +250,15 @@ impl MemberTable {
         self.hearing.lock().silent
     }
 
+    /// The pods that get no changes, whether or not they count as failed.
+    pub(crate) fn unheard_pods(&self) -> Vec<NodeName> {
+        let now = Instant::now();
+        let members = self.members.lock();
+        let pods = members.values().filter(|tracked| tracked.is_pod && tracked.member.status != MemberStatus::Left);
+
+        pods.filter(|tracked| tracked.is_silent(now)).map(|tracked| tracked.member.name.clone()).collect()
+    }
+
     pub(crate) fn is_mass_silence(&self) -> bool {
         self.hearing.lock().is_mass
     }
@@ -415,6 +424,7 @@ mod tests {
             let table = ten_pods().await;
             assert_eq!(run(&table, 1_200, 3..10, CALM, Listing::Listed).await, 0);
             assert_eq!((table.silent_pods(), table.is_mass_silence()), (3, true));
+            assert_eq!(table.unheard_pods(), ["pod-0", "pod-1", "pod-2"].map(|name| name.parse::<NodeName>().unwrap()));
             let at_once = if listing == Listing::Listed { 0 } else { failed };
             assert_eq!(run(&table, 20, heard.clone(), CALM, listing).await, at_once, "{listing:?}");
             assert_eq!(run(&table, 2, heard, CALM, listing).await, failed, "{listing:?}");

@@ -1,4 +1,4 @@
-//! What `kubectl lictor why` reads from the health port: recent failures and listening sockets.
+//! What `kubectl lictor why` reads from the health port: recent failures, listening sockets and egress decisions.
 //!
 //! Invariant
 //! - Only loopback clients get them, because they name the pod's peers and ports.
@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 
 use hyper::StatusCode;
+use lictor_pod::egress::Decisions;
 use lictor_pod::failures::{self, Cause, Failure};
 use lictor_proxy::telemetry::{FailureCause, Metrics, RecentFailure};
 use serde_json::json;
@@ -14,16 +15,26 @@ use super::{Health, Reply};
 use crate::pod::listeners;
 
 impl Health {
-    /// Serves a GET on the health port, if `path` is one of the two.
-    pub(super) fn serve_diagnosis(&self, path: &str, from: IpAddr) -> Option<Reply> {
-        let body = match path {
-            failures::PATH | lictor_pod::listeners::PATH if !from.to_canonical().is_loopback() => {
-                let body = format!("{path} is only available on loopback: run 'kubectl lictor why'\n");
-                return Some(Reply { status: StatusCode::FORBIDDEN, body });
-            }
-            failures::PATH => Ok(json!(recent_failures(&self.metrics))),
-            lictor_pod::listeners::PATH => listeners::list().map(|listeners| json!(listeners)),
-            _ => return None,
+    /// Serves a GET on the health port, if `path` is one of those.
+    pub(super) async fn serve_diagnosis(&self, path: &str, from: IpAddr) -> Option<Reply> {
+        let destination = path.strip_prefix(lictor_pod::egress::PATH).and_then(|destination| {
+            let (host, port) = destination.rsplit_once(':')?;
+            Some((host, port.parse().ok()?))
+        });
+        if destination.is_none() && ![failures::PATH, lictor_pod::listeners::PATH].contains(&path) {
+            return None;
+        }
+        if !from.to_canonical().is_loopback() {
+            let body = format!("{path} is only available on loopback: run 'kubectl lictor why'\n");
+            return Some(Reply { status: StatusCode::FORBIDDEN, body });
+        }
+
+        let body = match (destination, self.pod.egress.get()) {
+            (Some((host, port)), Some(egress)) => Ok(json!(Box::pin(egress.explain(host, port)).await)),
+            // The pod is not transparent.
+            (Some(_), None) => Ok(json!(Decisions::default())),
+            (None, _) if path == failures::PATH => Ok(json!(recent_failures(&self.metrics))),
+            (None, _) => listeners::list().map(|listeners| json!(listeners)),
         };
         Some(match body {
             Ok(body) => Reply { status: StatusCode::OK, body: format!("{body}\n") },

@@ -5,7 +5,7 @@
 //! - Only probes that the pod declares can be requested, and only their status is returned.
 //! - No request here starts the drain.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -18,6 +18,7 @@ use super::{Health, Reply, Step};
 use crate::pod::port_health::ListeningPorts;
 use crate::pod::probe::{ProbeError, Prober};
 use crate::pod::restart::Restart;
+use crate::transparent::Egress;
 
 /// How long the hook waits for the drain to begin. It never does if only the container is restarted. If the
 /// sidecar's own hook is slow, the operator takes the pod out of service before then.
@@ -36,6 +37,8 @@ pub(crate) struct PodEndpoints {
     pub(crate) hold_limit: Duration,
     pub(crate) restart: Arc<Restart>,
     pub(crate) workers: Workers,
+    /// Set once a transparent sidecar has logged in.
+    pub(crate) egress: Arc<OnceLock<Arc<Egress>>>,
 }
 
 impl Health {

@@ -114,6 +114,7 @@ impl Shared {
         let listening = member.registrations.lists_sockets.then(|| Arc::clone(&self.listening));
         let inbounds = self.watch_intentions(&plans, &credentials, transparent.as_ref(), listening.as_ref());
         if let Some(transparent) = &mut transparent {
+            self.egress.get_or_init(|| Arc::clone(&transparent.egress));
             transparent.state.clone_from(&self.restart.state);
             transparent.watch(&member.watcher, Arc::clone(&self.metrics.outbound.counters), &self.background_tasks);
         }

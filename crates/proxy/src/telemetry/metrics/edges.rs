@@ -5,6 +5,7 @@
 //!   overflow peer.
 //! - A call enters exactly one summary.
 //! - The ports of an edge share its series, and count apart only in summaries and in the series of [`ports`].
+//! - So do the hosts outside the cluster. A host is never a label.
 
 mod connection;
 mod ports;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use lictor_runtime::metrics::prometheus::Encoder;
-use lictor_types::traffic::{AVOIDED_MAX, CalledPort, Counts, Direction, Edge, Histogram, OTHER_PEERS};
+use lictor_types::traffic::{AVOIDED_MAX, CalledPort, Counts, Direction, Edge, HOSTS_MAX, Histogram, OTHER_PEERS};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -54,6 +55,8 @@ struct Entry {
     metrics: Arc<EdgeMetrics>,
     /// The same edge at each port.
     at_ports: Vec<Arc<EdgeMetrics>>,
+    /// The same edge to each host.
+    at_hosts: Vec<Arc<EdgeMetrics>>,
     /// Whether the connection series are its own, and not those of the overflow peer.
     is_exported: bool,
     /// Since when nothing has referred to the edge.
@@ -116,14 +119,19 @@ impl Edges {
     pub(crate) fn get(&self, mut edge: Edge, label: &str) -> Arc<EdgeMetrics> {
         edge.peer.make_ascii_lowercase();
         let port = edge.port.take();
+        let host = edge.host.take();
         let (key, mut entries) = ((edge, label.to_ascii_lowercase()), self.entries.lock());
+        let part_of = |entry: &mut Entry| match host {
+            Some(host) => self.at_host(entry, host),
+            None => self.at_port(entry, port),
+        };
         if let Some(entry) = entries.get_mut(&key) {
-            return self.at_port(entry, port);
+            return part_of(entry);
         }
 
         prune(&mut entries);
         if key.1 != OTHER && entries.values().filter(|it| it.is_exported).count() < EXPORTED_MAX {
-            return self.at_port(self.insert(&mut entries, key, None), port);
+            return part_of(self.insert(&mut entries, key, None));
         }
 
         let mut overflow = key.0.clone();
@@ -132,7 +140,28 @@ impl Edges {
         if entries.len() >= EDGES_MAX {
             return overflow;
         }
-        self.at_port(self.insert(&mut entries, key, Some(&overflow.series)), port)
+        part_of(self.insert(&mut entries, key, Some(&overflow.series)))
+    }
+
+    /// The metrics of `entry` to `host`. The entry then counts as used.
+    fn at_host(&self, entry: &mut Entry, mut host: String) -> Arc<EdgeMetrics> {
+        entry.unused_since = None;
+        let find = |entry: &Entry, host: &str| {
+            entry.at_hosts.iter().find(|metrics| metrics.edge.host.as_deref() == Some(host)).cloned()
+        };
+
+        if entry.at_hosts.len() >= HOSTS_MAX && find(entry, &host).is_none() {
+            OTHER_PEERS.clone_into(&mut host);
+        }
+        if let Some(existing) = find(entry, &host) {
+            return existing;
+        }
+
+        let mut edge = entry.metrics.edge.clone();
+        edge.host = Some(host);
+        let metrics = self.new_metrics(edge, &entry.metrics.label, Arc::clone(&entry.metrics.series));
+        entry.at_hosts.push(Arc::clone(&metrics));
+        metrics
     }
 
     /// The metrics of `entry` at `port`. The entry then counts as used.
@@ -155,6 +184,10 @@ impl Edges {
     /// Adds the counts since the last call to `summary`.
     pub(crate) fn take_counts(&self, summary: &mut BTreeMap<Edge, Counts>) {
         let mut entries = self.entries.lock();
+        // Before the counts are taken: nothing adds to these afterwards, so they can make room for other hosts.
+        let hosts = entries.values().flat_map(|entry| &entry.at_hosts);
+        let unused = Vec::from_iter(hosts.filter(|metrics| Arc::strong_count(metrics) == 1).map(Arc::as_ptr));
+
         let mut taken = Vec::new();
         for metrics in entries.values().flat_map(Entry::all) {
             let Unreported { mut counts, latency } = std::mem::take(&mut *metrics.unreported.lock());
@@ -168,10 +201,15 @@ impl Edges {
             }
         }
 
-        // Without their ports, all edges fit into a summary.
+        for entry in entries.values_mut() {
+            entry.at_hosts.retain(|metrics| !unused.contains(&Arc::as_ptr(metrics)));
+        }
+
+        // Without their ports and with their hosts merged, all edges fit into a summary.
         let has_room = taken.len() <= EDGES_MAX;
         for (mut edge, counts) in taken {
             edge.port = edge.port.filter(|_| has_room);
+            edge.host = edge.host.map(|host| if has_room { host } else { OTHER_PEERS.to_owned() });
             summary.entry(edge).or_default().add(&counts);
         }
         prune(&mut entries);
@@ -199,6 +237,7 @@ impl Edges {
         entries.entry(key).or_insert_with_key(|(edge, label)| Entry {
             metrics: self.new_metrics(edge.clone(), label, shared.cloned().unwrap_or_default()),
             at_ports: Vec::new(),
+            at_hosts: Vec::new(),
             is_exported: shared.is_none(),
             unused_since: None,
         })
@@ -221,7 +260,7 @@ impl Edges {
 
 impl Entry {
     fn all(&self) -> impl Iterator<Item = &Arc<EdgeMetrics>> {
-        std::iter::once(&self.metrics).chain(&self.at_ports)
+        std::iter::once(&self.metrics).chain(&self.at_ports).chain(&self.at_hosts)
     }
 }
 
@@ -324,7 +363,7 @@ impl EdgeMetrics {
 
     fn count_audited(&self) {
         self.unreported.lock().counts.audited += 1;
-        if self.series.audited.fetch_add(1, Ordering::Relaxed) == 0 {
+        if self.series.audited.fetch_add(1, Ordering::Relaxed) == 0 && self.edge.direction == Direction::Inbound {
             let Edge { service, peer, .. } = &self.edge;
             tracing::info!(service, peer, "audit mode allows calls that the default policy denies");
         }
@@ -337,7 +376,7 @@ impl EdgeMetrics {
         duration: Duration,
         (request_bytes, response_bytes): (u64, u64),
     ) -> Call {
-        let Edge { service, direction, peer, is_mtls, port, .. } = self.edge.clone();
+        let Edge { service, direction, peer, is_mtls, port, host, .. } = self.edge.clone();
         let (source, destination) = if direction == Direction::Inbound { (peer, service) } else { (service, peer) };
         Call {
             direction,
@@ -345,6 +384,7 @@ impl EdgeMetrics {
             destination,
             peer_address: peer_address.to_string(),
             port: port.map(|port| port.number),
+            host,
             is_mtls,
             failure: failure.into(),
             failed: result != CallResult::Succeeded,

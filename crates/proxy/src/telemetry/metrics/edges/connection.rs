@@ -66,6 +66,15 @@ impl EdgeMetrics {
             (Direction::Inbound, Rejection::Denied) => CallResult::Denied,
             (Direction::Inbound, _) => CallResult::Failed,
         };
+        self.reject_as(rejection, result, peer_address);
+    }
+
+    /// Counts an outbound connection that an egress policy denies.
+    pub(crate) fn deny(&self, peer_address: &dyn Display) {
+        self.reject_as(Rejection::Denied, CallResult::Denied, peer_address);
+    }
+
+    fn reject_as(&self, rejection: Rejection, result: CallResult, peer_address: &dyn Display) {
         self.count_rejection(rejection, result);
         self.count_at_port(result);
         self.record_address(peer_address);
@@ -129,6 +138,21 @@ impl OpenConnection {
         }
     }
 
+    /// The peer's service.
+    pub(crate) fn peer(&self) -> &str {
+        self.metrics.peer()
+    }
+
+    /// Counts bytes that were sent to the peer before the copy.
+    pub(crate) fn count_sent(&mut self, bytes: u64, total: &Traffic) {
+        for traffic in [total, &self.metrics.series.traffic, &self.metrics.unreported_bytes] {
+            traffic.forth.fetch_add(bytes, Ordering::Relaxed);
+        }
+        if let Some(tcp) = &mut self.tcp {
+            tcp.bytes.0 += bytes;
+        }
+    }
+
     /// Like [`OpenConnection::copy`], and also returns the bytes carried forth and back.
     pub(crate) async fn copy_counted(
         &mut self,
@@ -140,7 +164,7 @@ impl OpenConnection {
         let traffic = [total, &self.metrics.series.traffic, &self.metrics.unreported_bytes];
         let (end, bytes) = copy::copy_counted(dialler, dialled, &traffic, turn, cancelled).await;
         if let Some(tcp) = &mut self.tcp {
-            tcp.bytes = bytes;
+            tcp.bytes = (tcp.bytes.0 + bytes.0, bytes.1);
             // Many clients end with a reset, so it is no failure.
             tcp.end.1 = if matches!(end, End::Broken(_)) { "reset" } else { "" };
         }
