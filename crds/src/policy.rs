@@ -1,4 +1,4 @@
-//! Policy resources: consul-k8s' config resources and Lictor's ACL resources.
+//! Policy resources: consul-k8s' config resources and Lictor's ACL and egress resources.
 //!
 //! These kinds have no Rust types. One table of [`Field`]s per kind gives the CRD's schema, the reference page, and the
 //! operator's validation and translation.
@@ -6,6 +6,7 @@
 mod acl;
 mod defaults;
 pub(crate) mod definition;
+mod egress;
 pub(crate) mod field;
 mod gateways;
 mod intentions;
@@ -67,6 +68,7 @@ pub enum Kind {
     AclToken,
     PeeringAcceptor,
     PeeringDialer,
+    EgressPolicy,
 }
 
 impl Kind {
@@ -88,6 +90,7 @@ impl Kind {
         Self::AclToken,
         Self::PeeringAcceptor,
         Self::PeeringDialer,
+        Self::EgressPolicy,
     ];
 
     /// Finds the kind of a manifest by its `apiVersion` and `kind`.
@@ -128,12 +131,13 @@ impl Kind {
             Self::AclToken => ("ConsulACLToken", "consulacltokens", None),
             Self::PeeringAcceptor => ("PeeringAcceptor", "peeringacceptors", None),
             Self::PeeringDialer => ("PeeringDialer", "peeringdialers", None),
+            Self::EgressPolicy => ("EgressPolicy", "egresspolicies", None),
         }
     }
 
     /// The API group.
     pub fn group(self) -> &'static str {
-        if matches!(self, Self::AclPolicy | Self::AclToken) { LICTOR_GROUP } else { CONSUL_GROUP }
+        if matches!(self, Self::AclPolicy | Self::AclToken | Self::EgressPolicy) { LICTOR_GROUP } else { CONSUL_GROUP }
     }
 
     /// The manifest's `apiVersion`.
@@ -186,6 +190,7 @@ impl Kind {
             Self::AclToken => "An ACL token, delivered in a Secret.",
             Self::PeeringAcceptor => "Writes a token to a Secret, with which the peer with this name can connect.",
             Self::PeeringDialer => "Connects to the peer with this name, with the token in a Secret.",
+            Self::EgressPolicy => "Which hosts outside the cluster some services may call.",
         }
     }
 
@@ -207,6 +212,7 @@ impl Kind {
             Self::AclPolicy => acl::POLICY,
             Self::AclToken => acl::TOKEN,
             Self::PeeringAcceptor | Self::PeeringDialer => mesh::PEERING,
+            Self::EgressPolicy => egress::EGRESS_POLICY,
         }
     }
 }

@@ -9,8 +9,8 @@ use crate::output::OutputFlags;
 use crate::tap::pods::Targeted;
 use crate::tap::{TapFlags, TopFlags};
 use crate::{
-    adopt, approve, backup, dns, doctor, inject, intentions, migrate, peer, recover, release, rotate, run, traffic, ui,
-    upgrade_sidecars, why,
+    adopt, approve, backup, dns, doctor, egress, inject, intentions, migrate, peer, recover, release, rotate, run,
+    traffic, ui, upgrade_sidecars, why,
 };
 
 const NAME: &str = "kubectl lictor";
@@ -64,6 +64,9 @@ pub(crate) enum Verb {
     /// Derive intentions from the observed calls
     #[command(subcommand)]
     Intentions(intentions::Verb),
+    /// Derive egress policies from the observed calls that leave the cluster
+    #[command(subcommand)]
+    Egress(egress::Verb),
     /// Serve the web UI on a local port, and open it in a browser
     Ui(ui::Flags),
     /// Run a lictor command against the datacenter, through a port-forward

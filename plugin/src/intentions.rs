@@ -19,8 +19,8 @@ use crate::traffic::{age, fetch, plain};
 use crate::{Report, Result, viewer};
 use suggestion::Inputs;
 
-/// Selects the proxies of pods that report no traffic.
-const OLD_SIDECARS: &str = r#"ServiceKind == "connect-proxy" and "pod-uid" in NodeMeta and ("lictor-proxy-features" not in ServiceMeta or "traffic" not in ServiceMeta["lictor-proxy-features"])"#;
+/// Selects the proxies of pods that lack a `FEATURE`.
+const OLD_SIDECARS: &str = r#"ServiceKind == "connect-proxy" and "pod-uid" in NodeMeta and ("lictor-proxy-features" not in ServiceMeta or "FEATURE" not in ServiceMeta["lictor-proxy-features"])"#;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
@@ -89,8 +89,9 @@ pub(crate) async fn run(cluster: &Cluster, Verb::Suggest(flags): Verb) -> Result
 
     let observed = age(traffic.end.since(traffic.observed_since).min(flags.window));
     (cluster.note)(&format!("Based on the last {observed}. A call that is made less often is not covered."));
+    let old = old_sidecars(&servers, namespace, "traffic", "neither reports traffic nor knows audit mode").await?;
     let gaps = traffic.gaps.iter().map(|gap| format!("the observation is incomplete: {}", gap.message));
-    for warning in gaps.chain(old_sidecars(&servers, namespace).await?).chain(suggestion.warnings) {
+    for warning in gaps.chain(old).chain(suggestion.warnings) {
         (cluster.note)(&format!("Warning: {warning}"));
     }
     for calls in Box::pin(plain::find(cluster, &servers.client, namespace, flags.window)).await? {
@@ -111,16 +112,17 @@ pub(crate) async fn run(cluster: &Cluster, Verb::Suggest(flags): Verb) -> Result
     Ok(Report::text(suggestion.manifests.iter().map(yaml).collect::<Vec<_>>().join("\n---\n")))
 }
 
-/// The warning about pods whose calls cannot have been observed.
-async fn old_sidecars(servers: &Servers, namespace: Option<&str>) -> Result<Option<String>> {
+/// The warning about pods whose calls cannot have been observed, because their sidecar lacks `feature`.
+pub(crate) async fn old_sidecars(
+    servers: &Servers,
+    namespace: Option<&str>,
+    feature: &str,
+    effect: &str,
+) -> Result<Option<String>> {
     let in_namespace = namespace.map(|namespace| format!(r#" and Node matches "[.]{namespace}$""#));
-    let filter = format!("{OLD_SIDECARS}{}", in_namespace.unwrap_or_default());
+    let filter = OLD_SIDECARS.replace("FEATURE", feature) + &in_namespace.unwrap_or_default();
     let proxies: BTreeMap<String, IgnoredAny> = servers.get("/v1/catalog/services", &[("filter", &filter)]).await?;
     let services = some_of(proxies.keys().map(|proxy| proxy.trim_end_matches("-sidecar-proxy")));
-    Ok((!proxies.is_empty()).then(|| {
-        format!(
-            "the observation is incomplete: {services} have pods whose sidecar neither reports traffic nor knows audit \
-             mode; restart them"
-        )
-    }))
+    Ok((!proxies.is_empty())
+        .then(|| format!("the observation is incomplete: {services} have pods whose sidecar {effect}; restart them")))
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! status, doctor, why, inject, migrate      ─read─> API server ─port-forward─> a server's HTTP API
-//! stat, edges, changes, intentions suggest  ─read─> the same, or a sidecar's for a user with rights in one namespace
+//! stat, edges, changes, suggest             ─read─> the same, or a sidecar's for a user with rights in one namespace
 //! backup, restore, recover, rotate, approve ─write one resource or field─> operator ─status─> progress
 //! ```
 //!
@@ -26,6 +26,7 @@ mod connection;
 mod datacenter;
 mod dns;
 mod doctor;
+mod egress;
 mod error;
 mod follow;
 mod gateways;
@@ -93,6 +94,7 @@ async fn dispatch(Arguments { kube, verb }: Arguments, note: Note) -> Result<Rep
         Verb::Edges(flags) => traffic::Command::Edges(flags).run(&connect().await?).await,
         Verb::Changes(flags) => flags.run(&connect().await?).await,
         Verb::Intentions(verb) => intentions::run(&connect().await?, verb).await,
+        Verb::Egress(verb) => egress::run(&connect().await?, verb).await,
         Verb::Tap(flags) => tap::pods::tap(&connect().await?, *flags).await,
         Verb::Top(flags) => tap::pods::top(&connect().await?, *flags).await,
         Verb::Ui(flags) => ui::run(&connect().await?, flags).await,

@@ -236,6 +236,9 @@ impl View<'_> {
         if !matches!(self.command, Command::Stat(flags) if flags.kind != Kind::Ports) {
             query.push(("ports", "true".to_owned()));
         }
+        if matches!(self.command, Command::Edges(_)) {
+            query.push(("hosts", "true".to_owned()));
+        }
         query.extend(self.selected_namespace().map(|namespace| ("namespace", namespace.to_owned())));
         query
     }
@@ -329,7 +332,7 @@ mod tests {
             ("stat ns -n shop --window 1h", "by=namespace window=3600s namespace=shop"),
             ("stat pods --to api -n shop", "by=source-node window=60s to=shop_api"),
             ("stat --from web.blog --to api", "by=service window=60s from=blog_web to=shop_api"),
-            ("edges db.service.consul -n shop", "by=edge window=900s service=db ports=true"),
+            ("edges db.service.consul -n shop", "by=edge window=900s service=db ports=true hosts=true"),
             ("stat ports api -n shop", "by=service window=60s service=shop_api ports=true"),
         ] {
             let (command, namespace) = command(line);

@@ -3,7 +3,8 @@
 //! ```text
 //! pod ─> name ─┬─> endpoints ─> health ─> network ─> certificate ─> intention ─> guards ─> port ─> failures
 //!              │   └ once for each target of the discovery chain
-//!              └─> mtls ─> port, for a call in plain text
+//!              ├─> mtls ─> port, for a call in plain text
+//!              └─> egress, for a host outside the cluster
 //!
 //! gateway ─> listener ─────────────────┬─> route ─> filters ─> backend ─> endpoints ─> ...
 //! pod ─> name of a Service with routes ┘
@@ -16,6 +17,7 @@ mod certificate;
 mod chain;
 mod declared_ports;
 mod destination;
+mod egress;
 mod failures;
 mod filters;
 mod gateway;
@@ -128,6 +130,8 @@ fn summary(checks: &[Check]) -> &'static str {
         "The proxy responds by itself, with a redirect."
     } else if !has_step(intention::STEP) && has_step(plain::STEP) {
         "The call is plain text, and the destination accepts that."
+    } else if checks.iter().any(|check| check.name == egress::STEP && check.result != Outcome::Ok) {
+        "The call leaves the cluster: see the step egress."
     } else if !has_step(intention::STEP) {
         "The call goes to a destination outside the mesh."
     } else if has_result(Outcome::Warning) {

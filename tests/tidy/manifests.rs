@@ -85,6 +85,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "proxy-config",
             "proxy",
             "pod",
+            "route-table",
             "redirect",
         ],
     ),

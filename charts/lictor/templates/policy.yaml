@@ -26,10 +26,10 @@ rules:
       {{- end }}
     verbs: [patch]
   - apiGroups: [lictor.dev]
-    resources: [consulaclpolicies, consulacltokens]
+    resources: [consulaclpolicies, consulacltokens, egresspolicies]
     verbs: [get, list, watch]
   - apiGroups: [lictor.dev]
-    resources: [consulaclpolicies/status, consulacltokens/status]
+    resources: [consulaclpolicies/status, consulacltokens/status, egresspolicies/status]
     verbs: [patch]
   # The history confirms that a workload's change was stored.
   - apiGroups: [apps]
@@ -82,7 +82,7 @@ webhooks:
       - apiGroups: [lictor.dev]
         apiVersions: [v1alpha1]
         operations: [CREATE, UPDATE]
-        resources: [consulaclpolicies, consulacltokens]
+        resources: [consulaclpolicies, consulacltokens, egresspolicies]
   # Stores who changes a resource, for the history. The operator sets the path, which is secret.
   - name: history.lictor.dev
     admissionReviewVersions: [v1]
@@ -102,7 +102,7 @@ webhooks:
       - apiGroups: [lictor.dev]
         apiVersions: [v1alpha1]
         operations: [CREATE, UPDATE, DELETE]
-        resources: [consulaclpolicies, consulacltokens]
+        resources: [consulaclpolicies, consulacltokens, egresspolicies]
       - apiGroups: [lictor.dev]
         apiVersions: [v1alpha1]
         operations: [UPDATE]

@@ -14,6 +14,9 @@ rules:
   - apiGroups: [consul.hashicorp.com]
     resources: {{ toJson $entries }}
     verbs: {{ toJson $verbs }}
+  - apiGroups: [lictor.dev]
+    resources: [egresspolicies]
+    verbs: {{ toJson $verbs }}
   {{- if ($.Values.gateways).enabled }}
   - apiGroups: [consul.hashicorp.com]
     resources: [meshservices, routeauthfilters, routeretryfilters, routetimeoutfilters, gatewaypolicies]

@@ -1,11 +1,11 @@
 //! Builds the CustomResourceDefinition of a kind from its fields.
 //!
 //! The schema checks types and required fields. The operator checks values, so that the result is the same with
-//! consul-k8s' CRDs.
+//! consul-k8s' CRDs. Those have no `EgressPolicy`, so its schema checks values too.
 
 use serde_json::{Map, Value, json};
 
-use super::{CONSUL_GROUP, Fields, Kind, Shape, VERSION};
+use super::{CONSUL_GROUP, Fields, Kind, Shape, VERSION, egress};
 
 /// The annotation that distinguishes Lictor's CRDs from consul-k8s' CRDs of the same names.
 pub const REVISION_ANNOTATION: &str = "lictor.dev/crd-revision";
@@ -54,7 +54,7 @@ impl Kind {
         // A column shows the first match of its path.
         let first_false = |field: &str| format!(".status.conditions[?(@.status==\"False\")].{field}");
         let mut columns = vec![column("Synced", "string", &condition("Synced", "status"))];
-        if self.entry_kind().is_some() {
+        if self.entry_kind().is_some() || self == Self::EgressPolicy {
             columns.push(column("Enforced", "string", &condition("Enforced", "status")));
         }
         if self.is_peering() {
@@ -76,6 +76,9 @@ impl Kind {
                 "rule": "self == oldSelf",
                 "message": "the destination is immutable: create another ServiceIntentions",
             }]);
+        }
+        if self == Self::EgressPolicy {
+            egress::add_rules(&mut spec["properties"]);
         }
         let mut schema = json!({
             "type": "object",

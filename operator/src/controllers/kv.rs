@@ -40,20 +40,32 @@ pub(super) async fn read_tree(servers: &Servers, prefix: &str) -> Result<BTreeMa
 }
 
 /// Whether the keys under `prefix` are known to differ from `entries`. Servers up to 0.3.0 have no digest.
+pub(super) async fn differs(
+    servers: &Servers,
+    prefix: &str,
+    entries: &BTreeMap<String, String>,
+) -> Result<bool, ServerError> {
+    match servers.get::<Vec<u8>>(DIGEST_PATH, &[("prefix", prefix)]).await {
+        Err(ServerError::Refused { status: 404, .. }) => Ok(false),
+        read => Ok(read? != digest(entries)),
+    }
+}
+
+/// As [`differs`], for keys that have one writer.
 pub(super) async fn is_damaged(
     servers: &Servers,
     prefix: &str,
     entries: &BTreeMap<String, String>,
 ) -> Result<bool, ServerError> {
-    let stored: Vec<u8> = match servers.get(DIGEST_PATH, &[("prefix", prefix)]).await {
-        Err(ServerError::Refused { status: 404, .. }) => return Ok(false),
-        read => read?,
-    };
-    let is_damaged = stored != digest(entries);
+    let is_damaged = differs(servers, prefix, entries).await?;
     if is_damaged {
-        tracing::warn!(prefix, "another writer or a restore has changed the table; repairing it");
+        log_damage(prefix);
     }
     Ok(is_damaged)
+}
+
+pub(super) fn log_damage(prefix: &str) {
+    tracing::warn!(prefix, "another writer or a restore has changed the table; repairing it");
 }
 
 pub(super) fn digest(entries: &BTreeMap<String, String>) -> Vec<u8> {

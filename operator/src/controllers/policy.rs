@@ -1,4 +1,4 @@
-//! Syncs policy resources to the servers: config entries, catalog registrations, ACLs and peerings.
+//! Syncs policy resources to the servers: config entries, catalog registrations, ACLs, peerings and egress policies.
 //!
 //! ```text
 //! resource ─watch─> translate ─> Snapshot ─> assign ─> authorize ─> plan ─> write, delete ─> status, Events
@@ -28,6 +28,7 @@ mod catalog;
 mod claims;
 mod closing;
 mod effect;
+mod egress;
 pub(crate) mod enforcement;
 mod entries;
 mod entry;
@@ -117,12 +118,13 @@ async fn run_jobs(
     image: &str,
 ) {
     let survey = enforcement::SharedSurvey::default();
-    let jobs: [Box<dyn Job>; 7] = [
+    let jobs: [Box<dyn Job>; 8] = [
         Box::new(entries::Entries::new(survey.clone(), &watches.tenure)),
         Box::new(ClassicGateways::new(image, survey.clone())),
         Box::new(peerings::Peerings::new(survey.clone())),
         Box::new(enforcement::Surveyor::new(survey)),
         Box::new(registrations::Registrations::default()),
+        Box::new(egress::EgressPolicies::new(&watches.tenure)),
         Box::new(claims::Claims),
         Box::new(acl::Acls::default()),
     ];

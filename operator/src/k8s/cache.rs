@@ -83,6 +83,8 @@ pub(crate) struct Caches {
     pub hosts: OnDemand<hosts::Host>,
     /// For each datacenter, the Services that have a scope in its route table. Filled by that table's publisher.
     pub routed_services: Cache<BTreeSet<Key>>,
+    /// For each datacenter, the names of the scopes that have egress policies. Filled by the job that writes those.
+    pub egress_scopes: Cache<Vec<String>>,
     /// Notified on the leader only.
     pub restores: Restores,
 }

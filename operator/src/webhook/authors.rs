@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
+use lictor_crds::policy::Kind;
 use lictor_runtime::{Clock, SystemClock};
 use lictor_types::Timestamp;
 use tokio::time::Instant;
@@ -47,9 +48,14 @@ async fn admit(State(authors): State<Authors>, uri: Uri, Json(body): Json<Admiss
     Json(response.into_review()).into_response()
 }
 
-/// A policy resource is left out, because the servers record the write that it causes.
+/// The policy resource in `object`, if the servers record the write that it causes. They record no row of a table.
+fn recorded_by_servers(object: &DynamicObject) -> Option<Resource> {
+    Resource::parse(object).filter(|resource| resource.kind != Kind::EgressPolicy)
+}
+
+/// Has the leader report a change that the servers do not record by themselves.
 async fn request_report(authors: &Authors, resource: &str, versions: [Option<&DynamicObject>; 2], user: &str) {
-    if versions.into_iter().flatten().any(|object| Resource::parse(object).is_some()) {
+    if versions.into_iter().flatten().any(|object| recorded_by_servers(object).is_some()) {
         return;
     }
 
@@ -68,7 +74,7 @@ pub(crate) async fn record(authors: &Authors, old: Option<&DynamicObject>, new: 
     }
 
     let is_datacenter = object.types.as_ref().is_some_and(|types| types.kind == "ConsulDatacenter");
-    let (verb, change) = match (Resource::parse(object), old, new) {
+    let (verb, change) = match (recorded_by_servers(object), old, new) {
         (Some(resource), _, None) => ("delete", Change::deleted(resource.kind, &resource.id())),
         (Some(resource), None, _) => ("create", resource.change),
         (Some(resource), Some(old), _) if Change::applied(old) != resource.change => ("update", resource.change),

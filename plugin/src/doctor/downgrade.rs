@@ -28,6 +28,7 @@ pub(super) async fn check(cluster: &Cluster) -> Result<Vec<Check>> {
     let policies = list(&Api::<NetworkPolicy>::all(client.clone()), ListParams::default(), "NetworkPolicies").await?;
 
     let mut checks = Vec::from_iter(permissive(&namespaces));
+    checks.extend(egress_policies(cluster).await?);
     for datacenter in &datacenters {
         let sidecars = Sidecar::all(cluster, datacenter).await?;
 
@@ -154,6 +155,18 @@ fn cuts_off(rules: &Value, peers: &str) -> bool {
 
 fn elements(list: &Value) -> &[Value] {
     list.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+async fn egress_policies(cluster: &Cluster) -> Result<Option<Check>> {
+    let mut policies = cluster.policies(Kind::EgressPolicy, None).await?;
+    policies.retain(|policy| policy.data["spec"]["mode"] != "Audit");
+    if policies.is_empty() {
+        return Ok(None);
+    }
+
+    let message =
+        format!("{PREVIOUS} has no EgressPolicy, and would stop applying {}", some_of(policies.iter().map(qualified)));
+    Ok(Some(Check::failed(NAME, message, "replace them by NetworkPolicies or a terminating gateway, and delete them")))
 }
 
 async fn dotted_names(cluster: &Cluster) -> Result<Option<Check>> {

@@ -4,14 +4,15 @@ use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lictor_proxy::telemetry::Call;
-use lictor_types::traffic::Direction;
+use lictor_types::traffic::{Direction, OTHER_PEERS};
 use serde_json::json;
 
 /// `TIME PROXY in|out SOURCE -> DESTINATION METHOD PATH STATUS DURATION`, and what is unusual about the call.
 pub(super) fn text(now: SystemTime, proxy: &str, call: &Call) -> String {
     let millis = unix_millis(now);
     let [hours, minutes, seconds] = [millis / 3_600_000 % 24, millis / 60_000 % 60, millis / 1000 % 60];
-    let or_address = |name: &str| if name.is_empty() { call.peer_address.clone() } else { name.to_owned() };
+    let unnamed = call.host.as_ref().filter(|host| *host != OTHER_PEERS).unwrap_or(&call.peer_address);
+    let or_address = |name: &str| if name.is_empty() { unnamed.clone() } else { name.to_owned() };
     let mut fields = vec![
         format!("{hours:02}:{minutes:02}:{seconds:02}.{:03}Z {proxy} {:3}", millis % 1000, direction(call.direction)),
         format!("{} -> {}", or_address(&call.source), or_address(&call.destination)),
@@ -32,7 +33,9 @@ pub(super) fn text(now: SystemTime, proxy: &str, call: &Call) -> String {
     ));
     fields.extend((!call.failure.is_empty()).then(|| format!("failure={}", call.failure)));
     fields.extend(call.audited.then(|| "audited".to_owned()));
-    fields.extend((!call.is_mtls).then(|| "plaintext".to_owned()));
+    if !call.is_mtls {
+        fields.push(if call.host.is_some() { "egress" } else { "plaintext" }.to_owned());
+    }
     escape(&fields.join(" "))
 }
 

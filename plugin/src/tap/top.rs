@@ -41,8 +41,9 @@ struct Totals {
 impl Top {
     pub(super) fn add(&mut self, call: &Call) {
         let (method, path) = call.http.as_ref().map(|it| (it.method.clone(), it.path.clone())).unwrap_or_default();
-        let (direction, source, destination) = (call.direction, call.source.clone(), call.destination.clone());
-        let mut route = Route { direction, source, destination, method, path };
+        let direction = call.direction;
+        let destination = call.host.as_ref().unwrap_or(&call.destination).clone();
+        let mut route = Route { direction, source: call.source.clone(), destination, method, path };
         if self.0.len() >= ROUTES_MAX && !self.0.contains_key(&route) {
             route = Route { direction, method: OTHER_PEERS.into(), path: OTHER_PEERS.into(), ..Route::default() };
         }

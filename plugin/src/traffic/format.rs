@@ -40,13 +40,21 @@ pub(super) fn edges(traffic: &Table, namespace: Option<&str>) -> String {
         let [source, destination] = [&row.source, &row.destination]
             .map(|end| end.as_ref().map(|it| marked(&name(it, namespace), it, row)).unwrap_or_default());
         let metrics = &row.metrics;
-        // Only the destination's proxy knows its decisions.
-        let decided = |count: u64| if row.reporter == Reporter::Destination { count.to_string() } else { NONE.into() };
+        let is_egress = row.destination.as_ref().is_some_and(|end| !end.host.is_empty());
+        // Within the mesh, only the destination's proxy knows the decisions.
+        let has_decisions = is_egress || row.reporter == Reporter::Destination;
+        let decided = |count: u64| if has_decisions { count.to_string() } else { NONE.into() };
+        // The application's own TLS is not the mesh's to report.
+        let security = match (is_egress, row.mtls_share > 0.0) {
+            (true, _) => "egress",
+            (false, true) => "mTLS",
+            (false, false) => "plain text",
+        };
         vec![
             source,
             destination,
             port(row),
-            if row.mtls_share > 0.0 { "mTLS" } else { "plain text" }.to_owned(),
+            security.to_owned(),
             metrics.calls.saturating_sub(metrics.denied).saturating_sub(metrics.audited).to_string(),
             decided(metrics.audited),
             decided(metrics.denied),
@@ -96,7 +104,9 @@ fn port(row: &Row) -> String {
 }
 
 fn marked(name: &str, end: &Workload, row: &Row) -> String {
-    if end.service.is_empty() && !row.addresses.is_empty() {
+    if !end.host.is_empty() {
+        escaped(&end.host)
+    } else if end.service.is_empty() && !row.addresses.is_empty() {
         format!("({})", escaped(&some_of(&row.addresses)))
     } else if end.is_gateway {
         format!("{name} (gateway)")

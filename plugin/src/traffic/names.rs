@@ -43,7 +43,9 @@ pub(crate) async fn resolve(client: &Client, scope: Option<Scope<'_>>, written: 
 /// Replaces the addresses of the pods that the user may list by their workloads.
 pub(super) async fn name_addresses(cluster: &Cluster, table: &mut Table) {
     let mut lookups = 0;
-    for Row { addresses, .. } in &mut table.rows {
+    // A host outside the cluster is no pod.
+    let rows = table.rows.iter_mut().filter(|row| row.destination.as_ref().is_none_or(|end| end.host.is_empty()));
+    for Row { addresses, .. } in rows {
         lookups += addresses.len();
         if lookups > LOOKUPS_MAX {
             return;

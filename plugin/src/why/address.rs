@@ -99,7 +99,7 @@ impl Trace<'_> {
                     return Ok(vec![call]);
                 }
 
-                self.outside(format!("{what} is outside the mesh"), target, resolved).await?;
+                self.leave_cluster(format!("{what} is outside the mesh"), target, resolved).await?;
                 Vec::new()
             }
         };
@@ -111,9 +111,9 @@ impl Trace<'_> {
 
     /// A call that the sidecar forwards in plain text, unless the mesh forbids that.
     pub(super) async fn outside(&mut self, what: String, target: &Target, resolved: &Resolved) -> Step<()> {
-        let mesh: Option<Listed<Mesh>> = self.servers.find("/v1/config/mesh/mesh", &[]).await?;
-        if mesh.is_some_and(|mesh| mesh.transparent_proxy.mesh_destinations_only) {
-            let fix = "add the target to the mesh, or exclude it with the annotation transparent-proxy-exclude-outbound-cidrs";
+        if self.is_mesh_only().await? {
+            let fix = "add the target to the mesh, allow it by an EgressPolicy of an admin namespace, or exclude it with \
+                       the annotation transparent-proxy-exclude-outbound-cidrs";
             return Err(
                 Check::failed(STEP, format!("{what}, and the Mesh resource sets meshDestinationsOnly"), fix).into()
             );
@@ -129,6 +129,12 @@ impl Trace<'_> {
         let dialled = Dialled::new(target, resolved);
         let (address, port) = dialled.map_or((None, target.port), |it| (Some(it.address), it.port));
         failures::check_plain(self.observed, address, port).map_or(Ok(()), |check| self.record(check))
+    }
+
+    pub(super) async fn is_mesh_only(&self) -> Result<bool> {
+        let mesh: Option<Listed<Mesh>> = self.servers.find("/v1/config/mesh/mesh", &[]).await?;
+
+        Ok(mesh.is_some_and(|mesh| mesh.transparent_proxy.mesh_destinations_only))
     }
 
     /// The call to a mesh pod's own address, if it uses mTLS. Without a port, the main one is meant.

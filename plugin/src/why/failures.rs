@@ -83,7 +83,7 @@ pub(super) fn check(caller: &Observed, outbound: &Outbound<'_>, receivers: &[(Ob
 pub(super) fn check_plain(caller: &Observed, address: Option<IpAddr>, port: Option<u16>) -> Option<Check> {
     let services: &[&str] = if address.is_some() { &[] } else { &[""] };
     let outbound = Outbound { services, address, port };
-    let failure = caller.failures.iter().flatten().find(|it| outbound.matches(it))?;
+    let failure = caller.failures.iter().flatten().find(|it| it.cause != Cause::Denied && outbound.matches(it))?;
     let check = finding(caller, failure)?;
     Some(if address.is_some() { check } else { Check { result: Outcome::Warning, ..check } })
 }

@@ -59,7 +59,7 @@ impl Trace<'_> {
 
                 self.require_public_name(target).await?;
                 let what = format!("{target} is no Service of the cluster");
-                self.outside(what, target, &Resolved::Nothing).await.map(|()| Vec::new())
+                self.leave_cluster(what, target, &Resolved::Nothing).await.map(|()| Vec::new())
             }
             resolved => self.follow_address(target, &resolved).await,
         }

@@ -44,7 +44,7 @@ pub(super) async fn unready_reason(cluster: &Cluster, sidecar: &Sidecar) -> Stri
     tokio::time::timeout(TIMEOUT, probe).await.ok().flatten().unwrap_or_default()
 }
 
-async fn get<T: DeserializeOwned>(port: &Servers, sidecar: &Sidecar, path: &str) -> Result<T> {
+pub(super) async fn get<T: DeserializeOwned>(port: &Servers, sidecar: &Sidecar, path: &str) -> Result<T> {
     let read = tokio::time::timeout(TIMEOUT, port.find(path, &[])).await;
     let report = read.map_err(Error::during(format!("read {path} of {sidecar}")))??;
     report.ok_or_else(|| Error::new(format!("the sidecar of {sidecar} is too old to report {path}; read its log")))

@@ -47,6 +47,10 @@ impl Coverage {
         self.header.on_demand_ranges.is_some()
     }
 
+    pub(super) fn set_egress_scopes(&mut self, names: Vec<String>) {
+        self.header.egress_scopes = names;
+    }
+
     /// The header of a table with this many rows.
     pub(super) fn header(&mut self, rows: usize) -> &ExtendedHeader {
         // A table near the limit must not make every sidecar load it again and again.

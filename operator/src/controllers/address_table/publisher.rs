@@ -48,6 +48,7 @@ struct Sources {
     nodes: Updates<CachedNode>,
     slices: Updates<CachedSlice>,
     routed_services: Updates<BTreeSet<Key>>,
+    egress_scopes: Updates<Vec<String>>,
 }
 
 impl Publisher<'_> {
@@ -65,6 +66,8 @@ impl Publisher<'_> {
             index.set_routed(stored.routed_services());
         }
         let mut coverage = Coverage::new(self.ranges, self.complete_rows_max, stored.is_on_demand());
+        // A new leader retains the stored list until it has read the egress policies itself.
+        coverage.set_egress_scopes(stored.header().unwrap_or_default().egress_scopes);
         // The first write has every row, and deletes whatever else is stored.
         let mut changes = stored.deletions();
         let mut has_prefetch_lists = false;
@@ -72,6 +75,9 @@ impl Publisher<'_> {
         while is_current() {
             self.reconciles.begin();
             self.apply(&sources, &mut index);
+            if let Some(names) = self.changed_egress_scopes(&sources) {
+                coverage.set_egress_scopes(names);
+            }
             let mut rows = index.changed_rows();
             budget.apply(&index, &mut rows);
             for (address, row) in rows {
@@ -106,6 +112,12 @@ impl Publisher<'_> {
             }
         }
         Ok(())
+    }
+
+    fn changed_egress_scopes(&self, sources: &Sources) -> Option<Vec<String>> {
+        let key = (self.datacenter.namespace().unwrap_or_default(), self.datacenter.name_any());
+
+        Some(sources.egress_scopes.take().remove(&key)?.new?.to_vec())
     }
 
     fn apply(&self, sources: &Sources, index: &mut Index) {
@@ -144,7 +156,10 @@ impl Publisher<'_> {
 }
 
 impl Sources {
-    fn of(Caches { namespaces, services, pods, consul_pods, nodes, slices, routed_services, .. }: &Caches) -> Self {
+    fn of(caches: &Caches) -> Self {
+        let Caches { namespaces, services, pods, consul_pods, nodes, slices, routed_services, egress_scopes, .. } =
+            caches;
+
         Self {
             namespaces: namespaces.updates(),
             services: services.updates(),
@@ -153,6 +168,7 @@ impl Sources {
             nodes: nodes.updates(),
             slices: slices.updates(),
             routed_services: routed_services.updates(),
+            egress_scopes: egress_scopes.updates(),
         }
     }
 
@@ -165,6 +181,7 @@ impl Sources {
             () = self.nodes.pending() => {}
             () = self.slices.pending() => {}
             () = self.routed_services.pending() => {}
+            () = self.egress_scopes.pending() => {}
         }
     }
 }

@@ -65,8 +65,11 @@ impl<'a> Stored<'a> {
     }
 
     pub(super) fn is_on_demand(&self) -> bool {
-        let header = self.entries.get(HEADER_KEY).and_then(|value| STANDARD.decode(value).ok());
-        header.is_some_and(|it| decode::<ExtendedHeader>(&it).is_ok_and(|it| it.on_demand_ranges.is_some()))
+        self.header().is_some_and(|header| header.on_demand_ranges.is_some())
+    }
+
+    pub(super) fn header(&self) -> Option<ExtendedHeader> {
+        decode(&STANDARD.decode(self.entries.get(HEADER_KEY)?).ok()?).ok()
     }
 
     /// The Services whose rows name a scope of the route table.

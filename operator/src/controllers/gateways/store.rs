@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use lictor_gateway_api::{PlainCertificate, RowChange};
 use lictor_identity::SealKey;
-use lictor_route_table::{Backend, BackendTarget, BasicAuth, Certificate, Row};
+use lictor_route_table::{Backend, BackendTarget, BasicAuth, Certificate, Row, egress};
 use lictor_types::route_table::{PREFIX, Scope, ScopeOwner};
 
 use super::publisher::{Batch, Rows};
@@ -45,8 +45,21 @@ impl<'a> Stored<'a> {
         Ok(Self { servers, entries: kv::read_tree(servers, PREFIX).await? })
     }
 
-    pub(super) async fn is_damaged(&self) -> Result<bool, ServerError> {
-        kv::is_damaged(self.servers, PREFIX, &self.entries).await
+    /// Whether a row that this publisher owns has changed. It takes over the changes of the others.
+    pub(super) async fn is_damaged(&mut self) -> Result<bool, ServerError> {
+        if !kv::differs(self.servers, PREFIX, &self.entries).await? {
+            return Ok(false);
+        }
+
+        let current = kv::read_tree(self.servers, PREFIX).await?;
+        let is_owned = |(key, _): &(&String, &String)| !is_egress(key);
+        if current.iter().filter(is_owned).ne(self.entries.iter().filter(is_owned)) {
+            kv::log_damage(PREFIX);
+            return Ok(true);
+        }
+
+        self.entries = current;
+        Ok(false)
     }
 
     /// The namespace and name of each Service that has a complete scope.
@@ -56,7 +69,7 @@ impl<'a> Stored<'a> {
             let Some(ScopeOwner::Service(namespace, name)) = scope.owner() else { return None };
             Some((namespace.to_owned(), name.to_owned()))
         };
-        self.entries.keys().filter(|key| key.ends_with(Row::HEADER)).filter_map(service).collect()
+        self.entries.keys().filter(|key| key.ends_with(Row::HEADER) && !is_egress(key)).filter_map(service).collect()
     }
 
     /// The complete scopes of Gateways.
@@ -91,7 +104,9 @@ impl<'a> Stored<'a> {
         let mut writes = Vec::new();
         if is_complete {
             let is_unowned = |key: &&String| Scope::of_key(key).is_none_or(|(scope, _)| !scopes.contains_key(&scope));
-            writes.extend(self.entries.keys().filter(is_unowned).map(|key| (key.clone(), None)));
+            writes.extend(
+                self.entries.keys().filter(|key| !is_egress(key)).filter(is_unowned).map(|key| (key.clone(), None)),
+            );
             writes.sort_by_key(|(key, _): &Write| !is_header(key));
         }
         for (scope, rows) in scopes {
@@ -188,6 +203,11 @@ impl<'a> Stored<'a> {
         (certificate.id, certificate.chain) = (plain.id, plain.chain);
         Some(Row::Certificate(certificate))
     }
+}
+
+/// The policy controller writes these rows.
+fn is_egress(key: &str) -> bool {
+    key.starts_with(egress::KEY_PREFIX)
 }
 
 fn is_header(key: &str) -> bool {

@@ -117,11 +117,25 @@ fn check_namespace(snapshot: &Snapshot, datacenter: &ConsulDatacenter, resource:
         let message = format!("namespace {namespace:?} is not a member of ConsulDatacenter {datacenter}: {fix}");
         return Err(Problem::new(Reason::NotPermitted, message));
     }
+    if *kind == Kind::EgressPolicy {
+        return check_egress_services(datacenter, resource);
+    }
     if is_privileged || is_restricted(datacenter, resource) && !is_of_one_service(resource) {
         let what = if resource.target == WILDCARD { "the destination \"*\"" } else { kind.name() };
         return Err(admin_only(datacenter, what));
     }
     Ok(())
+}
+
+/// A team's policy selects only its own pods, also under `trust: Any`.
+fn check_egress_services(datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {
+    let Some(spec) = resource.desired.as_ref().ok().and_then(|desired| desired.egress.as_ref()) else { return Ok(()) };
+    let policy = spec.policy(&resource.namespace, &resource.name, false);
+
+    match policy.services.iter().find(|selector| selector.namespace != resource.namespace) {
+        Some(foreign) => Err(admin_only(datacenter, &format!("selecting the namespace {:?}", foreign.namespace))),
+        None => Ok(()),
+    }
 }
 
 fn check_owner(datacenter: &ConsulDatacenter, resource: &Resource, owners: &Owners) -> Result<(), Problem> {

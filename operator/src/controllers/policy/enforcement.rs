@@ -28,9 +28,9 @@ use crate::controllers::ReconcileError;
 use crate::servers::ServerError;
 
 /// Selects the proxies of pods that do not advertise HTTP support.
-const OLD_SIDECARS: &str = r#"ServiceKind == "connect-proxy" and "pod-uid" in NodeMeta and ("lictor-proxy-features" not in ServiceMeta or "http" not in ServiceMeta["lictor-proxy-features"])"#;
+pub(super) const OLD_SIDECARS: &str = r#"ServiceKind == "connect-proxy" and "pod-uid" in NodeMeta and ("lictor-proxy-features" not in ServiceMeta or "http" not in ServiceMeta["lictor-proxy-features"])"#;
 /// How long a survey is used.
-const SURVEY_TTL: Duration = Duration::from_secs(10);
+pub(super) const SURVEY_TTL: Duration = Duration::from_secs(10);
 /// Maximum fields or pods that a message names.
 const NAMED_MAX: usize = 3;
 
@@ -364,7 +364,7 @@ async fn check_destination(pass: &Pass<'_>, name: &str) -> Result<Result<(), Pro
     Ok(if instances.is_empty() { Err(Problem::new(Reason::NoGateway, message)) } else { Ok(()) })
 }
 
-fn list(items: &[&String]) -> String {
+pub(super) fn list(items: &[&String]) -> String {
     let named: Vec<&str> = items.iter().take(NAMED_MAX).map(|item| item.as_str()).collect();
     match items.len() - named.len() {
         0 => named.join(", "),

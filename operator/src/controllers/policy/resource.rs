@@ -8,6 +8,7 @@ use kube::{Api, Client, ResourceExt};
 use lictor_crds::policy::{INTENTIONS_MODE, Kind, PEERING_VERSION, VERSION};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming};
 use lictor_proxy_config::guards::AuthorizerTarget;
+use lictor_route_table::egress;
 use lictor_types::intention_ports::PortRule;
 use serde::Deserialize;
 use serde_json::Value;
@@ -116,6 +117,8 @@ pub(crate) struct Desired {
     /// What a TerminatingGateway says about its pods.
     pub pods: Option<Box<Pods>>,
     pub cost: Cost,
+    /// The spec of an EgressPolicy, which has no `body`.
+    pub egress: Option<Box<egress::Spec>>,
 }
 
 /// Why a condition is false.
@@ -148,6 +151,7 @@ pub(crate) enum Reason {
     DeniesAll,
     UnknownService,
     UnknownPort,
+    DnsNotRedirected,
 }
 
 impl Problem {
@@ -315,12 +319,18 @@ fn read_spec(
             format!("{}/{id}", or(&spec["node"], ""))
         }
         Kind::AclToken => format!("{}/{}", or(&spec["secretNamespace"], namespace), or(&spec["secretName"], "")),
+        // Policies add up, so none conflicts with another.
+        Kind::EgressPolicy => format!("{namespace}/{name}"),
         _ => name.to_owned(),
     };
     let desired = translate::translate(kind, spec).and_then(|(body, desired)| match kind {
         Kind::Registration => registrations::check(body, desired),
         Kind::AclPolicy | Kind::AclToken => super::acl::check(kind, name, &body, desired),
         _ if kind.is_peering() => super::peerings::check(name, &body, desired),
+        Kind::EgressPolicy => {
+            let parsed = egress::Spec::parse(spec).map_err(Problem::invalid)?;
+            Ok(Desired { egress: Some(Box::new(parsed)), ..desired })
+        }
         Kind::ServiceIntentions => entry::intentions(body, desired, is_namespaced),
         _ => entry::normalize(kind, name, body, desired),
     });

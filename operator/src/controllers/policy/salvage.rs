@@ -27,6 +27,12 @@ pub(super) fn restrictions(kind: Kind, spec: &Value, read: &dyn Fn(&Value) -> Op
         Kind::ServiceDefaults | Kind::ProxyDefaults => defaults(spec, read),
         Kind::Mesh => read(&mesh_restrictions::of_spec(spec, &|spec| read(spec).is_some())),
         Kind::JwtProvider => jwt_provider(spec, read),
+        // Without its rules it allows nothing, and unreadable services may have been any that it can select.
+        Kind::EgressPolicy => {
+            let mode = if spec["mode"] == "Audit" { "Audit" } else { "Enforce" };
+            read(&json!({ "services": spec["services"], "mode": mode }))
+                .or_else(|| read(&json!({ "services": ["*"], "mode": mode })))
+        }
         _ => None,
     }
 }

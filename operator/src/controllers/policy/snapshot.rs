@@ -53,9 +53,10 @@ impl Snapshot {
         }
         let namespace = self.namespaces.get(&resource.namespace);
         let named = resource.datacenter.as_ref().or_else(|| namespace?.annotations.get(DATACENTER));
-        // The catalog and peerings are not replicated.
-        let is_local = resource.kind == Kind::Registration || resource.kind.is_peering();
-        let stays = resource.kind.is_peering() || is_local && (named.is_some() || resource.consul_datacenter.is_some());
+        // The catalog, peerings and the route table are not replicated.
+        let is_of_own_servers = resource.kind.is_peering() || resource.kind == Kind::EgressPolicy;
+        let is_local = resource.kind == Kind::Registration || is_of_own_servers;
+        let stays = is_of_own_servers || is_local && (named.is_some() || resource.consul_datacenter.is_some());
         let is_named = |it: &ConsulDatacenter| match (named, &resource.consul_datacenter) {
             (Some(name), _) => it.name_any() == *name || full_name(it) == *name,
             (None, Some(name)) => it.spec.datacenter == *name,

@@ -126,6 +126,10 @@ pub(crate) struct CachedPod {
     pub workload: Option<Box<str>>,
     /// Whether its traffic is redirected.
     pub is_transparent: bool,
+    /// What its rules exclude from outbound redirection: the last part of the first such annotation's name.
+    pub outbound_exclusion: Option<&'static str>,
+    /// Whether its DNS queries pass the sidecar.
+    pub redirects_dns: bool,
     /// The `Ready` condition.
     pub is_ready: bool,
     /// Whether the `Ready` condition has changed since the init containers completed.
@@ -261,8 +265,10 @@ impl From<&Pod> for CachedPod {
         let flags = container.into_iter().flat_map(|it| it.args.iter().flatten());
         let services: Vec<_> = flags.filter_map(|flag| service_of(flag)).collect();
         let rules = variable(lictor_redirect::CONFIG_VARIABLE);
-        let open_ports = rules.and_then(|string| serde_json::from_str::<RedirectConfig>(string).ok());
-        let open_ports = open_ports.map(|rules| [rules.sidecar_ports, rules.exclude_inbound_ports].concat());
+        let redirect = rules.and_then(|string| serde_json::from_str::<RedirectConfig>(string).ok());
+        let outbound_exclusion = redirect.as_ref().and_then(outbound_exclusion);
+        let redirects_dns = redirect.as_ref().is_some_and(|rules| rules.dns_port.is_some());
+        let open_ports = redirect.map(|rules| [rules.sidecar_ports, rules.exclude_inbound_ports].concat());
         let ips = status.into_iter().flat_map(|status| status.pod_ips.iter().flatten());
         Self {
             namespace: pod.namespace().unwrap_or_default(),
@@ -281,6 +287,8 @@ impl From<&Pod> for CachedPod {
             workload: workload(pod),
             mesh_ports: config.mesh_ports,
             is_transparent: rules.is_some(),
+            outbound_exclusion,
+            redirects_dns,
             is_ready: is_true("Ready"),
             was_ready: is_true("Initialized") && changed("Ready") > changed("Initialized"),
             is_terminating: pod.metadata.deletion_timestamp.is_some(),
@@ -302,6 +310,16 @@ pub fn datacenter_of(pod: &Pod) -> Option<(String, String)> {
     let token = volume.projected.as_ref()?.sources.as_ref()?.first()?.service_account_token.as_ref()?;
     let mut segments = token.audience.as_ref()?.strip_prefix("lictor://")?.split('/');
     Some((segments.next()?.to_owned(), segments.next()?.to_owned()))
+}
+
+fn outbound_exclusion(rules: &RedirectConfig) -> Option<&'static str> {
+    let exclusions = [
+        ("outbound-ports", rules.exclude_outbound_ports.len()),
+        ("outbound-cidrs", rules.exclude_outbound_cidrs.len()),
+        ("uids", rules.exclude_uids.len()),
+    ];
+
+    exclusions.into_iter().find(|(_, count)| *count > 0).map(|(name, _)| name)
 }
 
 fn other_port(port: &ServicePort) -> Option<String> {

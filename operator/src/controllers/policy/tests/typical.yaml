@@ -181,3 +181,13 @@ metadata: {name: east, namespace: consul}
 spec:
   peer:
     secret: {name: peering-token, key: data, backend: kubernetes}
+---
+apiVersion: lictor.dev/v1alpha1
+kind: EgressPolicy
+metadata: {name: orders, namespace: shop}
+spec:
+  services: [orders]
+  mode: Audit
+  allow:
+    - {domainNames: [api.example.com, "*.s3.example.net"], ports: [443]}
+    - {networks: [192.0.2.0/24]}
