@@ -12,7 +12,7 @@ pub(crate) mod external;
 pub(crate) mod network;
 pub(crate) mod nginx;
 pub(crate) mod notices;
-mod packages;
+pub(crate) mod packages;
 pub(crate) mod ports;
 pub(crate) mod services;
 pub(crate) mod tenants;
@@ -89,7 +89,7 @@ impl Harness {
     }
 
     /// Admission must reject `object` with a message that contains every one of `parts`.
-    fn require_rejection(&self, object: &Value, parts: &[&str]) -> Outcome {
+    pub(crate) fn require_rejection(&self, object: &Value, parts: &[&str]) -> Outcome {
         let file = self.write("rejected.json", &object.to_string())?;
         // The injector reads Services and other pods from a cache.
         let message = self.eventually("admission to reject the object", seconds(15), || {
@@ -132,7 +132,7 @@ fn apply_with_warnings(harness: &Harness, object: &Value) -> Outcome<String> {
 }
 
 /// A meshed workload as `kubectl run` makes it: with the ServiceAccount `default`, and without a port or a probe.
-fn workload<'a>(name: &'a str, arguments: &'a [&'a str]) -> Workload<'a> {
+pub(crate) fn workload<'a>(name: &'a str, arguments: &'a [&'a str]) -> Workload<'a> {
     Workload { namespace: SHOP, service_account: "default", ..Workload::injected(name, arguments) }.pure_client()
 }
 
@@ -184,7 +184,7 @@ fn require_strict(harness: &Harness, url: &str) -> Outcome {
     }
 }
 
-fn require_parts(what: &str, text: &str, parts: &[&str]) -> Outcome {
+pub(crate) fn require_parts(what: &str, text: &str, parts: &[&str]) -> Outcome {
     match parts.iter().find(|part| !text.contains(**part)) {
         Some(part) => Err(format!("{what} lacks {part:?}: {text}")),
         None => Ok(()),

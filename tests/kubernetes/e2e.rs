@@ -19,6 +19,7 @@ mod classic_gateways;
 mod conformance;
 mod containers;
 mod defaults;
+mod egress;
 mod faults;
 mod federation;
 mod fleet;
@@ -222,6 +223,12 @@ fn ports() {
         phase("restored-crd", 120, ports::outdated_crd_is_reported),
     ];
     suite::run("ports", Cluster { nodes: 1, ..CLUSTER }, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn egress() {
+    suite::run("egress", Cluster { nodes: 1, ..CLUSTER }, &egress::PHASES);
 }
 
 #[test]

@@ -29,6 +29,7 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("released_network", "the same seeds find the faults of release 0.6.0").full_only().uses(&[V0_6_0]),
     Suite::new("sidecars", "a sidecar is upgraded, hangs and crashes, and its application goes on").full_only(),
     Suite::new("ports", "a pod with HTTP, gRPC, a database port and metrics, each with its callers").full_only(),
+    Suite::new("egress", "real clients reach the hosts that a policy allows, and no others").full_only(),
     Suite::new("applications", "PostgreSQL, MariaDB, etcd, Redis, nginx and ordinary manifests, unchanged").full_only(),
     Suite::new("operations", "scaling, rotation, node faults, recovery, monitoring, the plugin").full_only(),
     Suite::new("backup", "backups, schedules and restores, with a volume and with S3").full_only(),

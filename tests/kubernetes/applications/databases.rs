@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Like the official image: `initdb` trusts the Unix socket, 127.0.0.1 and ::1, and one more line covers the rest.
-const POSTGRESQL_SCRIPT: &str = "PATH=/usr/lib/postgresql/15/bin PGDATA=/data/store; export PATH PGDATA
+pub(crate) const POSTGRESQL_SCRIPT: &str = "PATH=/usr/lib/postgresql/15/bin PGDATA=/data/store; export PATH PGDATA
     echo right >/data/password
     initdb --username=postgres --pwfile=/data/password --no-sync --no-instructions
     echo 'host all all all scram-sha-256' >>$PGDATA/pg_hba.conf

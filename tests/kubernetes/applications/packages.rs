@@ -23,7 +23,7 @@ use crate::{
 /// `initdb` requires its user to have a name.
 const PASSWD: &str = "nonroot:x:65532:65532::/data:/bin/sh\n";
 
-pub(super) const POSTGRESQL: Server = Server {
+pub(crate) const POSTGRESQL: Server = Server {
     source: Source::Debian(Package {
         name: "postgresql-15",
         suite: "bookworm",
@@ -70,7 +70,7 @@ pub(super) const NETCAT: Server = Server {
     files: &[],
 };
 
-pub(super) struct Server {
+pub(crate) struct Server {
     source: Source,
     /// What the image needs besides the server's binary. A directory stands for its files, without subdirectories.
     files: &'static [&'static str],
@@ -87,7 +87,7 @@ enum Source {
 
 impl Server {
     /// Loads the image into the running nodes. Returns a container that runs the shell script `script` in it.
-    pub(super) fn container(&self, harness: &Harness, script: &str) -> Outcome<Value> {
+    pub(crate) fn container(&self, harness: &Harness, script: &str) -> Outcome<Value> {
         let (root, binary) = self.source.install()?;
         let image = format!("ci.local/{}:test", binary.rsplit('/').next().unwrap_or_default());
         let mut arguments = Vec::from(["image-once", &image, "--env", &library_path(&root)].map(str::to_owned));
@@ -111,10 +111,15 @@ impl Server {
 
     /// Runs a client of the package in a pod's network namespace. `command` starts with its path in the package.
     pub(super) fn client(&self, harness: &Harness, from: &Process, command: &[&str]) -> Outcome<String> {
-        let (root, _) = self.source.install()?;
         let (binary, arguments) = command.split_first().ok_or("the command is empty")?;
-        let (libraries, binary) = (library_path(&root), root.join(binary).display().to_string());
+        let [libraries, binary] = self.program(binary)?;
         harness.run_in_pod(from, seconds(60), &[&["env", &libraries, &binary], arguments].concat())
+    }
+
+    /// The arguments of `env` that run the program at `path` in the package.
+    pub(crate) fn program(&self, path: &str) -> Outcome<[String; 2]> {
+        let (root, _) = self.source.install()?;
+        Ok([library_path(&root), root.join(path).display().to_string()])
     }
 }
 
@@ -138,7 +143,7 @@ pub(super) fn pod(name: &str, container: Value) -> Value {
 }
 
 /// Makes `container` the only one of a pod or a template, and adds the volume for its `/data`.
-pub(super) fn set_container(pod: &mut Value, container: Value) {
+pub(crate) fn set_container(pod: &mut Value, container: Value) {
     pod["spec"]["containers"] = Value::Array(vec![container]);
     pod["spec"]["volumes"] = json!([{"name": "data", "emptyDir": {}}]);
 }
