@@ -133,7 +133,7 @@ spec:
                     type: boolean
                 type: object
               validateClusters:
-                description: Makes Envoy reject routes to unknown clusters.
+                description: In Consul, makes Envoy reject routes to unknown clusters. It has no effect here.
                 type: boolean
             type: object
           status:
