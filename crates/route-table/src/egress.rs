@@ -7,6 +7,7 @@
 //! Invariant: a row that a reader cannot decode completely allows nothing.
 
 mod decision;
+mod index;
 mod rule;
 mod spec;
 #[cfg(test)]

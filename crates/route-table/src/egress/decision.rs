@@ -6,6 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use super::index::IndexedPolicy;
 use super::{Mode, Policy, Rule};
 
 /// Marks a name of the cluster's own domain.
@@ -57,15 +58,15 @@ pub enum Verdict {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Selected {
-    own: Vec<Arc<Policy>>,
-    admin: Vec<Arc<Policy>>,
+    own: Vec<IndexedPolicy>,
+    admin: Vec<IndexedPolicy>,
 }
 
 /// The decision of one level.
 struct Finding<'a> {
     verdict: Verdict,
     /// The policy and the index of the rule that allows the connection.
-    rule: Option<(&'a Policy, usize)>,
+    rule: Option<(&'a IndexedPolicy, usize)>,
     /// Whether the greeting's host is allowed, and the address is that of another host.
     is_misdirected: bool,
 }
@@ -135,7 +136,7 @@ impl Selected {
     /// Retains the policies that select a pod of `namespace` with these mesh services.
     pub fn new([own, admin]: [&[Arc<Policy>]; 2], namespace: &str, services: &[String]) -> Self {
         let selects = |policy: &&Arc<Policy>| services.iter().any(|service| policy.selects(namespace, service));
-        let select = |policies: &[Arc<Policy>]| policies.iter().filter(selects).cloned().collect();
+        let select = |policies: &[Arc<Policy>]| policies.iter().filter(selects).map(IndexedPolicy::new).collect();
 
         Self { own: select(own), admin: select(admin) }
     }
@@ -156,10 +157,12 @@ impl Selected {
 
     /// A hash of the rules that list a name of `lookup`. `None` if there are none.
     pub fn listing(&self, lookup: &Lookup) -> Option<u32> {
-        let rules = self.policies().flat_map(|policy| &policy.allow).zip(1_u32..);
-        let listing = rules.filter(|(rule, _)| lookup.names().any(|name| rule.lists(name)));
+        let mix = |hash: u32, value: u32| hash.wrapping_mul(HASH_FACTOR).wrapping_add(value);
+        let rules = self.policies().zip(1..).flat_map(|(policy, number)| {
+            policy.rules_listing(lookup.names()).map(move |position| mix(number, position as u32))
+        });
 
-        listing.map(|(_, number)| number).reduce(|hash, number| hash.wrapping_mul(HASH_FACTOR).wrapping_add(number))
+        rules.reduce(mix)
     }
 
     /// `HOST:PORT`, with what a policy would have to list: the stated host, and once that is allowed, the dialled one.
@@ -198,31 +201,38 @@ impl Selected {
         format!("{} is allowed by {}", connection.destination(), allowing.join(" and "))
     }
 
-    fn policies(&self) -> impl Iterator<Item = &Arc<Policy>> {
+    fn policies(&self) -> impl Iterator<Item = &IndexedPolicy> {
         self.own.iter().chain(&self.admin)
     }
 
     /// The levels that have a policy which counts in `mode`.
-    fn levels(&self, mode: Mode) -> impl Iterator<Item = impl Iterator<Item = &Policy> + Clone> {
-        let counts = move |policy: &&Policy| mode == Mode::Audit || policy.mode == Mode::Enforce;
-        let levels = [&self.admin, &self.own].map(|level| level.iter().map(Arc::as_ref).filter(counts));
+    fn levels(&self, mode: Mode) -> impl Iterator<Item = impl Iterator<Item = &IndexedPolicy> + Clone> {
+        let counts = move |policy: &&IndexedPolicy| mode == Mode::Audit || policy.mode == Mode::Enforce;
+        let levels = [&self.admin, &self.own].map(|level| level.iter().filter(counts));
 
         levels.into_iter().filter(|level| level.clone().next().is_some())
     }
 }
 
-fn decide<'a>(level: impl Iterator<Item = &'a Policy> + Clone, connection: Connection<'_>) -> Finding<'a> {
+fn decide<'a>(level: impl Iterator<Item = &'a IndexedPolicy> + Clone, connection: Connection<'_>) -> Finding<'a> {
     let Connection { address, lookups, greeting } = connection;
-    let find = |allows: &dyn Fn(&Rule) -> bool| {
-        level.clone().find_map(|policy| Some((policy, policy.allow.iter().position(allows)?)))
+    let find = |first_rule: &dyn Fn(&IndexedPolicy) -> Option<usize>| {
+        level.clone().find_map(|policy| Some((policy, first_rule(policy)?)))
     };
-    let rule_of = |lookup: &Lookup| find(&|rule| lookup.names().any(|name| rule.allows_name(name, address.port())));
+    // `names` are separated by spaces.
+    let rule_listing = |names: &str| {
+        find(&|policy| {
+            let rules = policy.rules_listing(names.split(' '));
+            rules.filter(|position| policy.allow[*position].has_port(address.port())).min()
+        })
+    };
+    let rule_of = |lookup: &Lookup| rule_listing(lookup.as_str());
     let finding = |rule: Option<_>| {
         let verdict = if rule.is_some() { Verdict::Allowed } else { Verdict::Denied };
         Finding { verdict, rule, is_misdirected: false }
     };
 
-    if let Some(rule) = find(&|rule| rule.allows_address(address)) {
+    if let Some(rule) = find(&|policy| policy.allow.iter().position(|rule| rule.allows_address(address))) {
         return finding(Some(rule));
     }
     if !may_be_named(address.ip()) {
@@ -236,7 +246,7 @@ fn decide<'a>(level: impl Iterator<Item = &'a Policy> + Clone, connection: Conne
     };
 
     // Sites share addresses, so the host that the client names must be allowed too.
-    match find(&|rule| rule.allows_name(host, address.port())) {
+    match rule_listing(host) {
         Some(rule) if lookups.iter().any(|lookup| rule_of(lookup).is_some()) => finding(Some(rule)),
         Some(rule) if lookups.is_empty() => Finding { verdict: Verdict::AllowedAtHost, ..finding(Some(rule)) },
         // The client has chosen another host on purpose, so its bytes must not go to the stated one.

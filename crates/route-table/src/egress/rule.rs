@@ -9,6 +9,8 @@ use ipnet::IpNet;
 use lictor_types::traffic::is_host_name;
 use serde::{Deserialize, Serialize};
 
+use super::index::keys_of;
+
 /// Destinations that may be called.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -55,13 +57,14 @@ impl Rule {
         self.hosts.len() + self.suffixes.len() + self.networks.len()
     }
 
-    /// Whether the rule lists `name`, which is in lower case, for any port.
-    pub(super) fn lists(&self, name: &str) -> bool {
-        self.hosts.contains(name) || name.match_indices('.').any(|(dot, _)| self.suffixes.contains(&name[dot..]))
+    /// Its exact names, and the suffixes of its wildcards.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &str> {
+        self.hosts.iter().chain(&self.suffixes).map(String::as_str)
     }
 
+    /// `name` is in lower case.
     pub fn allows_name(&self, name: &str, port: u16) -> bool {
-        self.has_port(port) && self.lists(name)
+        self.has_port(port) && keys_of(name).any(|key| self.hosts.contains(key) || self.suffixes.contains(key))
     }
 
     pub fn allows_address(&self, address: SocketAddr) -> bool {
@@ -70,7 +73,7 @@ impl Rule {
         self.has_port(address.port()) && self.networks.iter().any(|network| network.0.contains(&ip))
     }
 
-    fn has_port(&self, port: u16) -> bool {
+    pub(super) fn has_port(&self, port: u16) -> bool {
         self.ports.is_empty() || self.ports.contains(&port)
     }
 }
