@@ -10,6 +10,9 @@ pub(crate) const START_LIMIT: Duration = Duration::from_secs(180);
 /// The functions of the C library and of jemalloc that allocate.
 const ALLOCATORS: [&str; 5] = ["malloc", "mallocx", "calloc", "realloc", "rallocx"];
 
+/// Parts of the names of the functions that check openraft's state, and of the comparison that takes a third of their time.
+const DEBUG_CHECKS: [&str; 2] = ["validit::", "IOId<C> as core::cmp::PartialOrd"];
+
 /// The counter of one process.
 pub(crate) struct Callgrind {
     /// Where callgrind writes its counts: this name with `.1`, `.2` and so on.
@@ -50,8 +53,29 @@ impl Callgrind {
         let since = std::mem::replace(&mut self.since, at);
         let seconds = at.duration_since(since).expect("a later time").as_secs_f64();
         let total = text.lines().find_map(|line| line.strip_prefix("totals: ")).expect("a total in callgrind's file");
-        Count { instructions: total.trim().parse().expect("a number"), allocations: allocations(&text), seconds }
+        let instructions = total.trim().parse::<u64>().expect("a number") - in_debug_checks(&text);
+        Count { instructions: instructions as f64, allocations: allocations(&text), seconds }
     }
+}
+
+/// Sums the instructions of openraft's checks of its own state. Only a build with debug assertions has them, and they
+/// would be two thirds of a write.
+fn in_debug_checks(dump: &str) -> u64 {
+    let mut is_in_check = false;
+    let mut sum = 0;
+
+    for (previous, line) in dump.lines().zip(dump.lines().skip(1)) {
+        // A position and its cost. After a number of calls, that cost is the callee's.
+        let is_own_cost = line.starts_with(|first: char| first.is_ascii_digit() || "+-*".contains(first))
+            && !previous.starts_with("calls=");
+
+        if let Some(function) = line.strip_prefix("fn=") {
+            is_in_check = DEBUG_CHECKS.iter().any(|part| function.contains(part));
+        } else if is_in_check && is_own_cost {
+            sum += line.split(' ').nth(1).map_or(0, |cost| cost.parse().expect("a number"));
+        }
+    }
+    sum
 }
 
 /// Sums the calls of [`ALLOCATORS`] in a dump, where the number of calls follows the name of the callee.

@@ -51,7 +51,7 @@ impl Operation {
     /// Returns the maximum of instructions per operation.
     fn budget(self) -> u64 {
         match self {
-            Self::Put => sized(1_020_000, 135_000),
+            Self::Put => sized(300_000, 135_000),
             Self::Get => sized(64_000, 28_000),
             Self::HealthRead => sized(62_000, 28_000),
             Self::DnsAnswer => sized(5_200, 2_400),
