@@ -21,7 +21,7 @@ fn shapes(owner: &str, tokens: TokenStream) -> Vec<String> {
         let declares = |pair: &[TokenTree]| is(&pair[0], "pub") && (is(&pair[1], "struct") || is(&pair[1], "enum"));
         if let Some(at) = item.windows(2).position(declares) {
             lines.extend(lines_of_type(owner, &item[..at], &item[at + 1..]));
-        } else if !item.windows(2).any(|pair| is_macro_of_views(&pair[0]) && is(&pair[1], "!")) {
+        } else if !item.windows(2).any(is_macro_of_views) {
             let groups =
                 item.iter().filter_map(|token| group(token, Delimiter::Brace).or(group(token, Delimiter::Parenthesis)));
             lines.extend(groups.flat_map(|inner| shapes(owner, inner)));
@@ -30,9 +30,12 @@ fn shapes(owner: &str, tokens: TokenStream) -> Vec<String> {
     lines
 }
 
+/// Whether `pair` begins a use of `views!` or `modes!`, or the definition of the latter, whose pattern reads like a type.
 /// These macros of the hidden module `lictor_types::policy` make each of their types `#[non_exhaustive]`.
-fn is_macro_of_views(token: &TokenTree) -> bool {
-    is(token, "views") || is(token, "modes")
+fn is_macro_of_views(pair: &[TokenTree]) -> bool {
+    let is_use = (is(&pair[0], "views") || is(&pair[0], "modes")) && is(&pair[1], "!");
+
+    is_use || is(&pair[0], "!") && is(&pair[1], "modes")
 }
 
 /// `declaration` starts at `struct` or `enum`.
