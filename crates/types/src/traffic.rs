@@ -177,6 +177,12 @@ pub struct Counts {
     #[n(11)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub avoided: Option<BTreeMap<String, String>>,
+    /// Outbound requests that the caller's proxy timed out. They are failures too, but the destination has seen only
+    /// a cancellation.
+    #[doc(hidden)]
+    #[n(12)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timed_out: Option<u64>,
 }
 
 impl Counts {
@@ -195,6 +201,7 @@ impl Counts {
             latency,
             addresses,
             avoided,
+            timed_out,
         } = other;
         for (sum, count) in [
             (&mut self.requests, requests),
@@ -211,6 +218,9 @@ impl Counts {
         }
         self.latency.add(latency);
         addresses.iter().flatten().for_each(|address| self.add_address(address));
+        if let Some(count) = timed_out {
+            self.timed_out = Some(self.timed_out.unwrap_or(0).saturating_add(*count));
+        }
 
         // A state, of which only the latest report counts.
         if avoided.is_some() {

@@ -171,12 +171,18 @@ impl Outcome {
 
     /// How a finished request counts. What the client itself got wrong is no failure of the service.
     fn result(&self, is_inbound: bool) -> CallResult {
+        // A response head with such a status has made the call a failure at its destination.
+        let has_upstream_error = self.upstream_time.is_some() && self.status >= 500;
+
         let has_failed = match self.failure {
             Some(failure) if failure.is_denial() => return CallResult::Denied,
             None | Some(Failure::Cancelled) => {
-                self.status >= 500 || self.grpc_status.is_some_and(|it| GRPC_SERVER_ERRORS.contains(&it))
+                self.status >= 500 || self.grpc_status.is_some_and(|status| GRPC_SERVER_ERRORS.contains(&status))
             }
             Some(_) if !is_inbound && self.upstream.is_none() => return CallResult::Unreached,
+            Some(Failure::RequestTimeout | Failure::IdleTimeout) if !is_inbound && !has_upstream_error => {
+                return CallResult::TimedOut;
+            }
             Some(failure) => failure.describe().0.is_server_error(),
         };
         if has_failed { CallResult::Failed } else { CallResult::Succeeded }

@@ -14,7 +14,7 @@ use lictor_types::{Action, Intention};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::time::{sleep, timeout};
 
-use super::http::{GET, Mesh, listen, read, respond, rest, write};
+use super::http::{GET, Mesh, listen, pass, read, respond, rest, write};
 use crate::inbound::Inbound;
 use crate::inbound::intention::Rules;
 use crate::outbound::dial_tap;
@@ -121,6 +121,31 @@ async fn each_request_counts_at_its_destination_or_as_unreached() {
         |it: Counts| (it.failed_requests, it.denied, it.audited, it.unreached, it.latency.quantile(0.5).is_some());
     assert_eq!(summarize(counts(&mesh, Direction::Inbound, |it| it.requests == 3).await), (2, 1, 1, 0, true));
     assert_eq!(summarize(counts(&mesh, Direction::Outbound, |it| it.requests == 4).await), (3, 0, 0, 1, true));
+}
+
+#[tokio::test]
+async fn caller_reports_the_timeouts_that_its_destination_sees_as_cancellations() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    mesh.plan(|plan| plan.routes[0].request_timeout = Some(Duration::from_secs(100)));
+
+    // The application hangs before its head, after a good one, and after an error.
+    let mut calls = Vec::new();
+    for status in [None, Some(200), Some(500)] {
+        let mut client = mesh.send(GET).await;
+        let mut application = mesh.accept().await;
+        read(&mut application, "\r\n\r\n").await;
+        if let Some(status) = status {
+            write(&mut application, &format!("HTTP/1.1 {status} X\r\nContent-Length: 9\r\n\r\npart")).await;
+            read(&mut client, "part").await;
+        }
+        calls.push((client, application));
+    }
+    pass(Duration::from_secs(101)).await;
+
+    let sent = counts(&mesh, Direction::Outbound, |counts| counts.requests == 3).await;
+    let received = counts(&mesh, Direction::Inbound, |counts| counts.requests == 3).await;
+    assert_eq!((sent.failed_requests, sent.timed_out), (3, Some(2)));
+    assert_eq!((received.failed_requests, received.timed_out), (1, None));
 }
 
 #[tokio::test]

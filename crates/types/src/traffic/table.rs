@@ -220,20 +220,23 @@ impl Table {
         let mut groups = BTreeMap::<_, Group>::new();
         for observed in edges {
             let edge = &observed.edge;
-            let unreached;
-            let observed = match group_by.node_side() {
-                Some(side) if side != edge.direction => continue,
+            let key = || (group_by.key(observed), port_of(edge));
+
+            match group_by.node_side() {
+                Some(side) if side != edge.direction => {}
+                // The destination has reported these calls, except for what only the caller can know.
                 None if !is_inbound(&observed) && is_received(edge) => {
-                    if observed.counts.unreached == 0 {
-                        continue;
+                    if observed.counts.unreached > 0 {
+                        groups.entry(key()).or_default().add(&only_unreached(observed));
                     }
-                    unreached = only_unreached(observed);
-                    &unreached
+                    if observed.counts.timed_out.is_some() {
+                        groups.entry(key()).or_default().add_timeouts(observed);
+                    }
                 }
-                _ => observed,
-            };
-            groups.entry((group_by.key(observed), port_of(edge))).or_default().add(observed);
+                _ => groups.entry(key()).or_default().add(observed),
+            }
         }
+
         let steps = (start.0..current_step.0).step_by(STEP.as_millis() as usize).map(Timestamp);
         // One span for all rows, so that equal counts give equal rates.
         let seconds = now.since(start.max(observed_since)).max(REPORT_INTERVAL).as_secs_f64();
@@ -305,6 +308,17 @@ impl Group {
         }
     }
 
+    /// Counts the timeouts of a caller as failures of calls that the destination reports.
+    fn add_timeouts(&mut self, observed: &ObservedEdge) {
+        self.total.add_timeouts(&observed.counts);
+        for (start, counts) in &observed.series {
+            self.series.entry(*start).or_default().add_timeouts(counts);
+        }
+
+        self.has_plain_text |= !observed.edge.is_mtls;
+        self.row.last_seen = self.row.last_seen.max(observed.last_seen);
+    }
+
     fn into_row(self, steps: impl Iterator<Item = Timestamp>) -> Row {
         let mtls_share = match self.total.calls {
             // A connection that was opened before the window has only bytes in it.
@@ -334,16 +348,23 @@ impl Sum {
         calls
     }
 
+    fn add_timeouts(&mut self, counts: &Counts) {
+        self.failed = self.failed.saturating_add(counts.timed_out.unwrap_or(0));
+    }
+
     fn metrics(&self) -> Metrics {
         let Self { counts, calls, failed } = self;
+        // The destination may report a timed-out call in a later step, or never if the connection was still opening.
+        let calls = (*calls).max(failed.saturating_add(counts.denied));
+
         let millis = |quantile| counts.latency.quantile(quantile).map(|latency| latency.as_micros() as f64 / 1000.0);
         let succeeded = calls.saturating_sub(*failed).saturating_sub(counts.denied);
         Metrics {
-            calls: *calls,
+            calls,
             failed: *failed,
             denied: counts.denied,
             audited: counts.audited,
-            success_rate: (*calls > 0).then(|| succeeded as f64 / *calls as f64),
+            success_rate: (calls > 0).then(|| succeeded as f64 / calls as f64),
             requests: counts.requests,
             connections: counts.connections,
             request_bytes: counts.request_bytes,
@@ -385,6 +406,30 @@ mod tests {
         let rows = table(edges, GroupBy::Edge);
         let summary: Vec<_> = rows.iter().map(|it| (it.reporter, it.metrics.calls, it.metrics.success_rate)).collect();
         assert_eq!(summary, [(Reporter::Destination, 100, Some(0.9)), (Reporter::Source, 7, Some(1.0))]);
+    }
+
+    #[test]
+    fn call_that_its_caller_times_out_fails_once() {
+        let sent = Counts { timed_out: Some(20), failed_requests: 25, ..requests(100) };
+        let received = Counts { failed_requests: 5, ..requests(100) };
+        // The caller's summary arrives one step before the destination's.
+        let at = |time: u64, observed: ObservedEdge| ObservedEdge {
+            series: [(Timestamp(time), observed.counts.clone())].into(),
+            ..observed
+        };
+        let edges = vec![
+            at(100_000, observed("web", Outbound, "api", sent)),
+            at(110_000, observed("api", Inbound, "web", received)),
+        ];
+
+        for (name, group_by) in GroupBy::ALL.into_iter().filter(|(_, group_by)| *group_by != GroupBy::Node) {
+            let [row] = &table(edges.clone(), group_by)[..] else { panic!("one row by {name}") };
+            assert_eq!((row.metrics.calls, row.metrics.success_rate), (100, Some(0.75)), "{name}");
+        }
+
+        let series = &table(edges, GroupBy::Edge)[0].series;
+        let steps = Vec::from_iter(series.iter().map(|point| (point.metrics.calls, point.metrics.failed)));
+        assert_eq!(steps[..2], [(20, 20), (100, 5)]);
     }
 
     #[test]

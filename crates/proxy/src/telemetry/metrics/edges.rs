@@ -95,6 +95,8 @@ pub(crate) enum CallResult {
     Failed,
     /// It failed before any instance saw it.
     Unreached,
+    /// The caller's proxy timed it out, which the destination sees as a cancellation.
+    TimedOut,
 }
 
 /// A request that has ended.
@@ -428,12 +430,15 @@ impl Unreported {
 
 impl CallResult {
     fn is_failure(self) -> bool {
-        matches!(self, Self::Failed | Self::Unreached)
+        matches!(self, Self::Failed | Self::Unreached | Self::TimedOut)
     }
 
     fn count_cause(self, counts: &mut Counts) {
         counts.denied += u64::from(self == Self::Denied);
         counts.unreached += u64::from(self == Self::Unreached);
+        if self == Self::TimedOut {
+            *counts.timed_out.get_or_insert(0) += 1;
+        }
     }
 }
 

@@ -57,7 +57,7 @@ impl PortCalls {
         let index = match result {
             CallResult::Succeeded => 0,
             CallResult::Denied => 1,
-            CallResult::Failed | CallResult::Unreached => 2,
+            CallResult::Failed | CallResult::Unreached | CallResult::TimedOut => 2,
         };
         self.0[index].fetch_add(1, Ordering::Relaxed);
     }
