@@ -6,6 +6,7 @@ mod http1;
 mod http2;
 mod incoming;
 mod limits;
+mod path_aliases;
 mod protocol_errors;
 mod pseudo_headers;
 mod reply;

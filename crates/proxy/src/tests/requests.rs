@@ -230,6 +230,37 @@ async fn http2_authority_and_path_that_uri_rejects_are_served() {
 }
 
 #[tokio::test]
+async fn http2_path_that_uri_rejects_is_served_from_hpacks_table_too() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    // With its 37 bytes of overhead, it fills the table but for the authority. A longer one would evict that.
+    let long = format!("/?{}", "<".repeat(4096 - 45 - 37 - 2));
+    let filling = [&b"\x41\x03web\x44\x7f\xaf\x1e"[..], long.as_bytes()].concat();
+    let blocks: [&[u8]; 6] = [
+        // As Go's client sends them: new entries, and then their indexes.
+        b"\x44\x0b/?q={\"a\":1}\x41\x03web",
+        b"\xbe\x44\x06/?a#b<",
+        b"\xbf\xc0",
+        b"\xbf\xbe",
+        &filling,
+        b"\xbf\xbe",
+    ];
+    let _client = send_http2(&mesh, &blocks).await;
+
+    let (mut targets, mut open) = (Vec::new(), Vec::new());
+    for _ in blocks {
+        let mut application = mesh.accept().await;
+        let request = read(&mut application, "\r\n\r\n").await;
+        assert!(request.contains("\r\nhost: web\r\n"), "{request}");
+        targets.push(request.split(' ').nth(1).unwrap().to_owned());
+        open.push(application);
+    }
+
+    targets.sort();
+    let (long, fragment, json) = (long.replace('<', "%3C"), "/?a%23b%3C", "/?q={%22a%22:1}");
+    assert_eq!(targets, [&long, &long, fragment, fragment, json, json]);
+}
+
+#[tokio::test]
 async fn empty_data_frames_do_not_end_the_connection() {
     let mesh = Mesh::start(Protocol::Http, 1).await;
     let head = frame(1, 4, 1, b"\x83\x86\x84\x01\x03web");

@@ -20,6 +20,7 @@ use tokio::time::timeout;
 
 use super::abandoned::Sink;
 use super::downstream::Downstream;
+use super::path_aliases::PathAliases;
 use super::protocol_errors::ProtocolErrors;
 use super::pseudo_headers::PseudoHeaders;
 use super::watchdog::{Alarm, OpenStream, Watchdog};
@@ -63,7 +64,8 @@ impl Server {
         let is_at_edge = self.client.is_at_edge();
         // A relay on this host may stand between a gateway and a distant client.
         let arrivals = Arrivals::new(!is_at_edge && window::is_local(&io.stream));
-        io.filter = Some(Box::new((PseudoHeaders::new(), ProtocolErrors::default())));
+        let aliases = Arc::new(PathAliases::default());
+        io.filter = Some(Box::new((PseudoHeaders::new(Arc::clone(&aliases)), ProtocolErrors::default())));
         let limits = &self.client.limits;
         let watchdog = self.client.idle_timeout.map(Watchdog::new);
 
@@ -94,7 +96,8 @@ impl Server {
                 let accepting = poll_fn(|cx| {
                     while let Poll::Ready(accepted) = connection.poll_accept(cx)? {
                         let Some(stream) = accepted else { return Poll::Ready(Ok::<_, h2::Error>(())) };
-                        self.begin_stream(stream, &arrivals, watchdog.as_ref().map(Watchdog::open_stream));
+                        let open = watchdog.as_ref().map(Watchdog::open_stream);
+                        self.begin_stream(stream, &aliases, &arrivals, open);
                     }
 
                     if reminder.poll_due(arrivals.windows(), cx) {
@@ -128,10 +131,15 @@ impl Server {
     fn begin_stream(
         &self,
         (request, sender): (Request<RecvStream>, SendResponse<Bytes>),
+        aliases: &PathAliases,
         arrivals: &Arrivals,
         open: Option<Arc<OpenStream>>,
     ) {
         let (mut head, stream) = request.into_parts();
+        if let Err(failure) = aliases.restore(&mut head.uri) {
+            head.extensions.insert(Refused(failure));
+        }
+
         let headers: usize = head.headers.iter().map(|(name, it)| name.as_str().len() + it.len()).sum();
         if headers + head.uri.path_and_query().map_or(0, |it| it.as_str().len()) > self.head_max {
             head.extensions.insert(Refused(TOO_LARGE));

@@ -6,11 +6,13 @@
 //! - A value that enters HPACK's dynamic table keeps its length, so that both ends evict the same entries.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use hyper::http::uri::Authority;
 
 use super::HTTP2_PREFACE;
 use super::downstream::Step;
+use super::path_aliases::PathAliases;
 use crate::http::target;
 
 const FRAME_HEADER: usize = 9;
@@ -60,11 +62,12 @@ const SHORT_CODES: [(u8, u8); 256] = {
 pub(super) struct PseudoHeaders {
     /// The bytes up to the next frame.
     remaining: usize,
+    aliases: Arc<PathAliases>,
 }
 
 impl PseudoHeaders {
-    pub(super) fn new() -> Self {
-        Self { remaining: HTTP2_PREFACE.len() }
+    pub(super) fn new(aliases: Arc<PathAliases>) -> Self {
+        Self { remaining: HTTP2_PREFACE.len(), aliases }
     }
 
     /// Decides on the start of `bytes`, which are not empty.
@@ -73,7 +76,7 @@ impl PseudoHeaders {
         while let Some(&[high, middle, low, kind, ..]) = bytes.get(at..at + FRAME_HEADER) {
             let length = FRAME_HEADER + u32::from_be_bytes([0, high, middle, low]) as usize;
             if kind == HEADERS && length <= FRAME_HEADER + PAYLOAD_MAX {
-                match bytes.get(at..at + length).map(rewrite) {
+                match bytes.get(at..at + length).map(|frame| rewrite(frame, &self.aliases)) {
                     Some(None) => {}
                     Some(Some(frame)) if at == 0 => return Step::Replace(length, frame),
                     _ => break,
@@ -87,12 +90,12 @@ impl PseudoHeaders {
 }
 
 /// The HEADERS `frame` with values that h2 accepts, if any had to change.
-fn rewrite(frame: &[u8]) -> Option<Vec<u8>> {
+fn rewrite(frame: &[u8], aliases: &PathAliases) -> Option<Vec<u8>> {
     let has = |flag: u8| frame[4] & flag != 0;
     let end = frame.len().checked_sub(if has(PADDED) { (*frame.get(FRAME_HEADER)?).into() } else { 0 })?;
     let mut block = frame.get(FRAME_HEADER + usize::from(has(PADDED)) + 5 * usize::from(has(PRIORITY))..end)?;
     let (mut rewritten, mut copied) = (Vec::new(), 0);
-    while let Some((length, replacement)) = next_field(&mut block) {
+    while let Some((length, replacement)) = next_field(&mut block, aliases) {
         let Some(value) = replacement else { continue };
         let after = end - block.len();
         rewritten.extend(&frame[copied..after - length]);
@@ -109,7 +112,7 @@ fn rewrite(frame: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Consumes a field. Returns the encoded length of its value and any replacement, or `None` behind the pseudo-headers.
-fn next_field(block: &mut &[u8]) -> Option<(usize, Option<Vec<u8>>)> {
+fn next_field(block: &mut &[u8], aliases: &PathAliases) -> Option<(usize, Option<Vec<u8>>)> {
     let (is_indexed, index) = match block.first()? {
         0x80.. => return integer(block, 7).map(|_| (0, None)),
         0x40.. => (true, integer(block, 6)?),
@@ -127,7 +130,10 @@ fn next_field(block: &mut &[u8]) -> Option<(usize, Option<Vec<u8>>)> {
     let value = string(block)?;
     let replacement = match &*name {
         b":authority" => decode(value).and_then(|it| valid_authority(&it)),
-        b":path" if !is_indexed => decode(value).and_then(|it| target::encode(&it)).map(|(encoded, _)| encoded),
+        b":path" => decode(value).and_then(|path| {
+            let (encoded, _) = target::encode(&path)?;
+            if is_indexed { aliases.insert(encoded, path.len()) } else { Some(encoded) }
+        }),
         _ => None,
     };
     Some((before - block.len(), replacement))
@@ -257,11 +263,12 @@ mod tests {
     #[test]
     fn fuzz_rewritten_frames_have_their_length_and_need_no_second_rewrite() {
         let long = [&b"\0\0\0\x01\x2c\0\0\0\x01\x01\0\0\0\0\0\x41\x03a%b\x04\x7f\0/"[..], &[b'<'; 126], b"\0"].concat();
-        let words: &[&[u8]] = &[b"%", b"<", b":", b"\x41", b"\x04", b"\x7f", b"\xff"];
+        let words: &[&[u8]] = &[b"%", b"<", b":", b"\x41", b"\x04", b"\x44", b"\x7f", b"\xff"];
         Target { name: "header-blocks", seeds: vec![long], words, cases: 3000 }.run(|bytes| {
-            outcome((bytes.len() >= FRAME_HEADER).then(|| rewrite(bytes)).flatten().map(|frame| {
+            let aliases = PathAliases::default();
+            outcome((bytes.len() >= FRAME_HEADER).then(|| rewrite(bytes, &aliases)).flatten().map(|frame| {
                 assert_eq!(u32::from_be_bytes([0, frame[0], frame[1], frame[2]]) as usize, frame.len() - FRAME_HEADER);
-                assert!(rewrite(&frame).is_none_or(|again| again == frame));
+                assert!(rewrite(&frame, &aliases).is_none_or(|again| again == frame));
                 frame.len() / 64
             }))
         });
