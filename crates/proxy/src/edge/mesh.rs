@@ -220,7 +220,7 @@ impl MeshGateway {
     async fn proxy(&self, outbound: OutboundConnection, stream: Stream, caller: SocketAddr) {
         let began = Instant::now();
         let client = Client::of(&stream, caller, self.dialer.tls.clock(), &self.dialer.rng);
-        let application = Caller { stream, client: Arc::new(client), began };
+        let mut application = Caller { stream, client: Arc::new(client), began };
 
         if matches!(outbound.transit, Some(Transit::Terminated { .. })) {
             let (drain, upstream) = (self.drain.clone(), Arc::clone(&outbound.upstream));
@@ -235,7 +235,7 @@ impl MeshGateway {
             let outbound = Arc::new(outbound);
             Box::pin(outbound.serve_http(outbound.clone(), application)).await;
         } else if let Some(instance) = Box::pin(outbound.connect_bytes(caller)).await {
-            outbound.relay(application, instance, None, pin!(std::future::pending())).await;
+            outbound.relay(&mut application, instance, None, pin!(std::future::pending())).await;
         }
     }
 }

@@ -71,12 +71,14 @@ impl Inbound {
             let is_audited = verdict == Ok(Access::Audited);
             let is_http_port = self.is_http(accepted.port, &rules);
 
-            let detected = tokio::select! {
-                biased;
-                () = self.ended() => return,
-                detected = Box::pin(self.detect(&mut accepted, caller, &rules, verdict, is_http_port)) => detected,
-            };
-            let application = match detected {
+            let detecting = Box::pin(async {
+                tokio::select! {
+                    biased;
+                    () = self.ended() => Detected::Bytes(None),
+                    detected = self.detect(&mut accepted, caller, &rules, verdict, is_http_port) => detected,
+                }
+            });
+            let mut application = match detecting.await {
                 Detected::Http => return Box::pin(self.serve_http(accepted, caller, rules, shared)).await,
                 Detected::Bytes(Some((application, ()))) => application,
                 // The failure is reported, and dropping the connection resets it.
@@ -84,8 +86,9 @@ impl Inbound {
             };
 
             drop(rules);
-            let is_clean = Box::pin(self.relay(&mut accepted, application, caller, is_http_port, is_audited)).await;
-            drop(permits);
+            let relaying = Box::pin(self.relay(&mut accepted, &mut application, &caller, is_http_port, is_audited));
+            let is_clean = relaying.await;
+            drop((application, permits));
             if !is_clean || !accepted.stream.become_idle() {
                 return;
             }
@@ -241,11 +244,13 @@ impl Inbound {
 
     /// Copies bytes until both sides have closed, the peer is denied, or the proxy ends its connections. Returns whether
     /// both have closed.
+    ///
+    /// The arguments are references, because an `async fn` holds each twice for as long as the connection is open.
     async fn relay(
         &self,
         accepted: &mut Accepted,
-        mut application: Stream,
-        caller: SocketAddr,
+        application: &mut Stream,
+        caller: &SocketAddr,
         is_http_port: bool,
         is_audited: bool,
     ) -> bool {
@@ -257,7 +262,7 @@ impl Inbound {
         if is_http_port {
             count(&self.counters.not_http);
         }
-        let mut connection = self.edge(peer, port).open_tcp(Some(caller));
+        let mut connection = self.edge(peer, port).open_tcp(Some(*caller));
         if is_audited {
             connection.mark_audited();
         }
@@ -269,7 +274,7 @@ impl Inbound {
                 reason = intentions.until_denied(peer, self.called(port), opaque) => {
                     is_denied = true;
                     tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that is now denied");
-                    self.call(caller, Some(peer), port).record(FailureCause::Denied, &reason);
+                    self.call(*caller, Some(peer), port).record(FailureCause::Denied, &reason);
                 }
                 () = self.ended() => {}
             }
@@ -279,13 +284,13 @@ impl Inbound {
         let mut screened = Screened::new(stream, is_http_port);
         let tracked = self.counters.byte_streams.track();
         let (end, (received, sent)) = connection
-            .copy_counted((&mut screened, &mut application), &self.counters.traffic, Some(tracked.turn()), pin!(cut))
+            .copy_counted((&mut screened, application), &self.counters.traffic, Some(tracked.turn()), pin!(cut))
             .await;
 
         if let Some(reason) = screened.denial() {
             is_denied = true;
             tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that could forge its identity");
-            self.call(caller, Some(peer), port).record(FailureCause::Denied, &reason);
+            self.call(*caller, Some(peer), port).record(FailureCause::Denied, &reason);
         }
         if is_denied {
             count(&self.counters.denied);
@@ -309,7 +314,7 @@ impl Inbound {
         if let Some(log) = intentions.current().and_then(|rules| rules.access_log.clone()) {
             let address = self.application_name(self.number(port));
             let outcome = Outcome::of_bytes(received, sent, Application::names(address));
-            let client = self.client(stream, caller, peer.clone());
+            let client = self.client(stream, *caller, peer.clone());
             log.write(&outcome.record(&client, None, began.elapsed()));
         }
         is_clean

@@ -120,7 +120,9 @@ impl OutboundConnection {
                     if is_http_service {
                         count(&outbound.dialer.counters.not_http);
                     }
-                    Box::pin(outbound.relay_until_rerouted(caller, instance)).await;
+
+                    let mut rerouted = Box::pin(outbound.until_rerouted(Arc::clone(&instance.1.target)));
+                    Box::pin(outbound.relay(&mut caller, instance, None, rerouted.as_mut())).await;
                 }
                 // The failure is reported, and dropping the connection resets it.
                 Detected::Bytes(None) => {}
@@ -160,43 +162,45 @@ impl OutboundConnection {
         }
     }
 
-    /// Copies bytes for as long as the plan lets them reach the instance.
-    async fn relay_until_rerouted(&self, caller: Caller, instance: (Stream, Connected)) {
-        let target = Arc::clone(&instance.1.target);
-        let rerouted = pin!(async {
-            let is_main_port = self.port.is_none();
-            self.upstream.until(|plan| (plan.needs_http && is_main_port) || plan.has_lost_peer(&target)).await;
-            tracing::info!(%target, "closed TCP connection: a router or splitter now applies, or the peering was deleted");
-        });
+    /// Completes when the plan no longer lets bytes reach `target`.
+    async fn until_rerouted(&self, target: Arc<str>) {
+        let is_main_port = self.port.is_none();
+        self.upstream.until(|plan| (plan.needs_http && is_main_port) || plan.has_lost_peer(&target)).await;
 
-        self.relay(caller, instance, None, rerouted).await;
+        tracing::info!(%target, "closed TCP connection: a router or splitter now applies, or the peering was deleted");
     }
 
     /// Copies bytes until both sides have closed, `cut` completes or the proxy stops.
-    pub(crate) async fn relay(
+    ///
+    /// An `async fn` would hold each argument twice for as long as the connection is open.
+    pub(crate) fn relay(
         &self,
-        mut caller: Caller,
+        caller: &mut Caller,
         (mut instance, connected): (Stream, Connected),
         turn: Option<&Turn>,
-        cut: Pin<&mut impl Future<Output = ()>>,
-    ) {
-        let Connected { load, permit: _permit, target, edge, port } = connected;
+        cut: Pin<&mut (impl Future<Output = ()> + Send)>,
+    ) -> impl Future<Output = ()> + Send {
+        let Connected { load, permit, target, edge, port } = connected;
         count(&self.dialer.counters.carried);
 
-        let cut = pin!(async {
-            tokio::select! {
-                () = self.dialer.tasks.stopping() => {}
-                () = cut => {}
+        async move {
+            let cut = pin!(async {
+                tokio::select! {
+                    () = self.dialer.tasks.stopping() => {}
+                    () = cut => {}
+                }
+            });
+            let (is_clean, (received, sent)) =
+                self.dialer.relay(&mut caller.stream, &mut instance, edge, turn, cut).await;
+            if is_clean {
+                self.dialer.recycle(instance, received, load.endpoint(), port);
             }
-        });
-        let (is_clean, (received, sent)) = self.dialer.relay(&mut caller.stream, &mut instance, edge, turn, cut).await;
-        if is_clean {
-            self.dialer.recycle(instance, received, load.endpoint(), port);
-        }
+            drop(permit);
 
-        if let Some(log) = &self.upstream.plan().access_log {
-            let outcome = Outcome::of_bytes(received, sent, (target, load.endpoint().address().into()));
-            log.write(&outcome.record(&caller.client, None, caller.began.elapsed()));
+            if let Some(log) = &self.upstream.plan().access_log {
+                let outcome = Outcome::of_bytes(received, sent, (target, load.endpoint().address().into()));
+                log.write(&outcome.record(&caller.client, None, caller.began.elapsed()));
+            }
         }
     }
 

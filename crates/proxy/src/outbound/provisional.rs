@@ -78,7 +78,7 @@ impl Provisional {
                 let turn = Turn::default();
                 let endpoint = Arc::clone(connected.load.endpoint());
                 let mut cut = Box::pin(this.until_misrouted(&endpoint, &turn));
-                Box::pin(this.routed.relay(caller, (instance, connected), Some(&turn), cut.as_mut())).await;
+                Box::pin(this.routed.relay(&mut caller, (instance, connected), Some(&turn), cut.as_mut())).await;
             }
             Detected::Bytes(None) => {}
             Detected::Http => Box::pin(this.routed.serve_http(Arc::clone(&this) as _, caller)).await,
