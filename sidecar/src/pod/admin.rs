@@ -299,6 +299,7 @@ mod tests {
                 listening: crate::pod::port_health::ListeningPorts::new(here.into()),
                 egress: Arc::default(),
                 hold_limit: LIMIT,
+                full_waits: crate::pod::callers::FullWaits::default(),
                 restart: Arc::default(),
                 workers: lictor_proxy::Workers::default(),
             }),

@@ -49,6 +49,7 @@ use tokio::sync::watch;
 
 use super::admin::endpoints::PodEndpoints;
 use super::admin::{Health, Listener, Step};
+use super::callers::FullWaits;
 use super::client_agent;
 use super::port_health::ListeningPorts;
 use super::probe::Prober;
@@ -142,6 +143,7 @@ struct Shared {
     agent_tasks: Tasks,
     /// The listeners of the HTTP API and DNS.
     api_tasks: Tasks,
+    full_waits: FullWaits,
     restart: Arc<Restart>,
     /// Set just before the upstream listeners open.
     upstreams: OnceLock<Vec<Arc<Upstream>>>,
@@ -414,6 +416,7 @@ impl Shared {
 
         let shared = Arc::new(Shared {
             node_id: client_agent::node_id(&settings, &*deps.rng),
+            full_waits: FullWaits::default(),
             restart: Arc::new(Restart::new(open_state(&pod, &deps))),
             settings,
             pod,
@@ -476,6 +479,7 @@ impl Shared {
                 listening: Arc::clone(&self.listening),
                 egress: Arc::clone(&self.egress),
                 hold_limit: added_hold.unwrap_or(self.settings.drain_limit / 2),
+                full_waits: self.full_waits.clone(),
                 restart: Arc::clone(&self.restart),
                 workers: self.pod.workers.clone(),
             }),

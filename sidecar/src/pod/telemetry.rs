@@ -1,4 +1,4 @@
-//! Reports the proxy's recent traffic to the servers, and exports its spans as `proxy-defaults` says.
+//! Reports the proxy's recent traffic to the servers, and applies the settings of `proxy-defaults` that hold for the process.
 
 use lictor_agent_core::proxy::plans::registration;
 use lictor_proxy::telemetry::Metrics;
@@ -8,6 +8,8 @@ use lictor_rpc::traffic::{TrafficCall, TrafficReporter};
 use lictor_runtime::{Resolver, Tasks};
 use lictor_types::{Answer, Consistency, Query, Read, ServiceName};
 use tokio::sync::watch;
+
+use super::callers::FullWaits;
 
 /// Sends summaries until `tasks` stop, and a last one then, so that the calls of a short Job count.
 pub(crate) fn report_traffic(metrics: &Metrics, watcher: &QueryWatcher, tasks: &Tasks) {
@@ -26,9 +28,11 @@ pub(crate) fn report_traffic(metrics: &Metrics, watcher: &QueryWatcher, tasks: &
     });
 }
 
-/// Follows the proxy settings of `service`: exports spans while they name a collector, and applies those of HTTP/2.
-pub(crate) fn export_spans(
+/// Follows the proxy settings of `service`: exports spans while they name a collector, and applies those of HTTP/2 and
+/// of the shutdown.
+pub(crate) fn follow_settings(
     metrics: &Metrics,
+    full_waits: FullWaits,
     watcher: &QueryWatcher,
     service: &ServiceName,
     resolver: &Resolver,
@@ -41,6 +45,7 @@ pub(crate) fn export_spans(
     let observe = move |Read { answer, .. }| {
         if let Answer::Completed(proxy) = answer {
             lictor_proxy::configure_windows(&proxy.proxy.config);
+            full_waits.configure(&proxy.proxy.config);
             sender.send_replace(Tracing::of(&proxy.proxy.config));
         }
     };

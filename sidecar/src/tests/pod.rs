@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use lictor_agent_core::proxy::plans::registration;
 use lictor_eventually::{eventually, holds};
 use lictor_runtime::Tasks;
-use lictor_types::Action;
+use lictor_types::{Action, Answer, Query};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -173,6 +175,41 @@ async fn hook_holds_the_application_until_a_pure_clients_call_has_ended() {
     }
     assert!(hook.await.starts_with("HTTP/1.1 200 "));
     assert!(TcpStream::connect(web.addresses().inbound[0]).await.is_err(), "no call can arrive after the signal");
+    tokio::join!(web.stop(LIMIT), batch.stop(LIMIT));
+    assert!(tasks.stop(LIMIT).await);
+}
+
+#[tokio::test]
+async fn full_shutdown_waits_hold_a_pod_without_calls_for_a_successor_and_an_idle_connection() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    servers.set_intentions(vec![intention("batch", "web", Action::Allow)]);
+    let proxy = registration(&"web".parse().unwrap());
+    let mut completed = proxy.clone();
+    completed.proxy.config.set("full_shutdown_waits", true.into());
+    servers.set_response(Query::Completed(proxy.into()), Answer::Completed(completed.into()));
+
+    let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
+    let web = SidecarSettings { drain_limit: Duration::from_secs(30), ..settings(&server, "web", application.port) };
+    let web = start(web, json!({ "holdsApplication": true, "readiness": {} })).await;
+    let upstreams = vec![UpstreamSpec { service: "web".parse().unwrap(), datacenter: None, local: any_port() }];
+    let batch = SidecarSettings { upstreams, ..settings(&server, "batch", 9) };
+    let batch = start(batch, json!({ "isClientOnly": true })).await;
+
+    timeout(LIMIT, batch.reachable()).await.unwrap();
+    let idle = TcpStream::connect(batch.addresses().upstreams[0]).await.unwrap();
+    let health = web.addresses().health.unwrap();
+    let open = async { while !probe(health, "/metrics").await.contains("open{direction=\"inbound\"} 1") {} };
+    timeout(LIMIT, open).await.unwrap();
+
+    let began = Instant::now();
+    let mut hook = TcpStream::connect(health).await.unwrap();
+    hook.write_all(format!("GET {} HTTP/1.0\r\n\r\n", lictor_pod::HOLD_PATH).as_bytes()).await.unwrap();
+    assert!(web.drain().now_or_never().is_none());
+    hook.read_u8().await.unwrap();
+
+    // Only a lower bound: 3 s for the successor, 1.5 s for callers, and 5 s for the connection.
+    assert!(began.elapsed() >= Duration::from_millis(9500), "{:?}", began.elapsed());
+    drop(idle);
     tokio::join!(web.stop(LIMIT), batch.stop(LIMIT));
     assert!(tasks.stop(LIMIT).await);
 }

@@ -15,7 +15,7 @@ use lictor_proxy::inbound::{ApplicationAddresses, Phase};
 use tokio::time::timeout;
 
 use super::{Health, Reply, Step};
-use crate::pod::callers;
+use crate::pod::callers::{self, FullWaits};
 use crate::pod::port_health::ListeningPorts;
 use crate::pod::probe::{ProbeError, Prober};
 use crate::pod::restart::Restart;
@@ -36,6 +36,7 @@ pub(crate) struct PodEndpoints {
     pub(crate) listening: Arc<ListeningPorts>,
     /// The longest delay of the application's SIGTERM. The rest of the grace period is the application's.
     pub(crate) hold_limit: Duration,
+    pub(crate) full_waits: FullWaits,
     pub(crate) restart: Arc<Restart>,
     pub(crate) workers: Workers,
     /// Set once a transparent sidecar has logged in.
@@ -86,8 +87,13 @@ impl Health {
     async fn hold(&self) {
         if timeout(BEGIN_LIMIT, self.drain.reached(Phase::Leaving)).await.is_ok() {
             self.drain.released_or(Phase::Refusing).await;
-            // As in `serve_kubelet`.
-            let _ = timeout(OPEN_REQUESTS_LIMIT, callers::until_requests_end(&self.metrics.inbound)).await;
+
+            // At either timeout, the application is signalled with connections still open.
+            if self.pod.full_waits.is_on() {
+                let _ = timeout(OPEN_REQUESTS_LIMIT, callers::until_connections_close(&self.metrics.inbound)).await;
+            } else {
+                let _ = timeout(OPEN_REQUESTS_LIMIT, callers::until_requests_end(&self.metrics.inbound)).await;
+            }
         }
     }
 }

@@ -358,7 +358,9 @@ impl Shared {
     fn start_telemetry(&self, watcher: &QueryWatcher) {
         telemetry::report_traffic(&self.metrics, watcher, &self.background_tasks);
         if let Some(first) = self.settings.services.first() {
-            telemetry::export_spans(&self.metrics, watcher, &first.name, &self.deps.resolver, &self.background_tasks);
+            let tasks = &self.background_tasks;
+            let full_waits = self.full_waits.clone();
+            telemetry::follow_settings(&self.metrics, full_waits, watcher, &first.name, &self.deps.resolver, tasks);
         }
     }
 

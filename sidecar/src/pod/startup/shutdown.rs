@@ -93,7 +93,8 @@ impl Shared {
 
     /// Runs the drain once it is requested.
     pub(super) async fn leave(self: Arc<Self>) {
-        let is_called = callers::had_recent_call(&self.metrics.inbound, self.drain.reached(Phase::Leaving)).await;
+        let had_call = callers::had_recent_call(&self.metrics.inbound, self.drain.reached(Phase::Leaving)).await;
+        let is_called = had_call || self.full_waits.is_on();
         let began = *self.drain_began.get_or_init(Instant::now);
         let has_started = *self.step.borrow() == Step::Started;
         if self.restart.decide(has_started) {
@@ -150,7 +151,7 @@ impl Shared {
     async fn hand_over(&self, deadline: Instant, is_called: bool, has_servers: &AtomicBool) {
         let config = &self.pod.config;
         let is_gateway = self.pod.gateway.is_some();
-        let expects_successor = is_gateway || is_called && !config.is_replaced_after_exit;
+        let expects_successor = is_gateway || self.full_waits.is_on() || is_called && !config.is_replaced_after_exit;
         let awaited = if expects_successor { Awaited::AnySuccessor } else { Awaited::StartedSuccessor };
 
         let has_successors = timeout_at(deadline, self.successors(awaited, has_servers)).await.unwrap_or(false);
