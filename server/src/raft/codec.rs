@@ -12,6 +12,7 @@ use minicbor::{Decode, Encode};
 use openraft::vote::leader_id_adv::LeaderId;
 use thiserror::Error;
 
+use super::history::History;
 use super::types::{
     Entry, LogId, Payload, Proposals, RaftMembership, Server, ServerId, SnapshotMeta, StoredMembership, Vote,
 };
@@ -190,6 +191,32 @@ pub(super) fn decode_position(bytes: &[u8]) -> Result<LogId, DecodeError> {
     decode::<Position>("position", bytes).map(Into::into)
 }
 
+/// The log's commit mark. It extends a [`Position`], as which releases before 0.7.0 and [`decode_position`] read it.
+#[derive(Encode, Decode)]
+struct CommitMark {
+    #[n(0)]
+    term: u64,
+    #[n(1)]
+    leader: ByteArray<16>,
+    #[n(2)]
+    index: u64,
+    /// A later entry that is final: see [`super::lineage`].
+    #[n(3)]
+    last_final: Option<Position>,
+}
+
+pub(super) fn encode_commit_mark(committed: &LogId, last_final: Option<LogId>) -> Bytes {
+    let Position { term, leader, index } = committed.into();
+    let last_final = last_final.as_ref().filter(|id| *id > committed).map(Into::into);
+
+    encode(&CommitMark { term, leader, index, last_final }).into()
+}
+
+/// The final entry of a commit mark.
+pub(super) fn decode_final(bytes: &[u8]) -> Result<Option<LogId>, DecodeError> {
+    decode::<CommitMark>("commit mark", bytes).map(|mark| mark.last_final.map(Into::into))
+}
+
 pub(super) fn encode_vote(vote: &Vote) -> Bytes {
     encode(&Ballot::from(vote)).into()
 }
@@ -207,6 +234,9 @@ pub(super) struct SnapshotForm {
     members_at: Option<Position>,
     #[n(2)]
     members: Members,
+    /// The history of the log up to `last`. Releases before 0.7.0 neither write nor read it.
+    #[n(3)]
+    pub history: Option<History>,
 }
 
 impl From<&SnapshotMeta> for SnapshotForm {
@@ -215,6 +245,7 @@ impl From<&SnapshotMeta> for SnapshotForm {
             last: meta.last_log_id.as_ref().map(Into::into),
             members_at: meta.last_membership.log_id().as_ref().map(Into::into),
             members: meta.last_membership.membership().into(),
+            history: None,
         }
     }
 }
@@ -262,6 +293,17 @@ mod tests {
         later[0] = 0x84;
         later.extend([0xf6, 0x01]);
         assert_eq!(decode_entry(&later.into()).unwrap(), entry);
+    }
+
+    #[test]
+    fn commit_mark_is_a_position_to_released_servers() {
+        let committed = log_id(1, 2);
+        let extended = encode_commit_mark(&committed, Some(log_id(1, 3)));
+
+        assert_eq!(decode_position(&extended), Ok(committed));
+        assert_eq!(decode_final(&extended), Ok(Some(log_id(1, 3))));
+        assert_eq!(encode_commit_mark(&committed, Some(committed)), encode_position(&committed));
+        assert_eq!(decode_final(&encode_position(&committed)), Ok(None));
     }
 
     #[test]

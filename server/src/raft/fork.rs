@@ -3,63 +3,128 @@
 //! A server that starts from an old copy of its data directory can lead a second cluster, which may gain voters. Raft
 //! takes every committed entry for one that its leader has too, and would append that leader's entries on top of them.
 //!
+//! A leader introduces itself with the history of its log, which must contain this server's last final entry. One of a
+//! release before 0.7.0 does not, so only the entry IDs in its requests can show a fork.
+//!
 //! Invariants
-//! - A true leader is never rejected: one whose vote is not below this server's has every committed entry.
+//! - A true leader is never rejected: one whose vote is not below this server's has every final entry.
 //! - Once a leader has shown a fork, all its requests fail. Its heartbeats alone would make this server follow it.
+//! - A history is compared only until its leader is accepted. It lacks the entries that the leader has sent since.
 
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 
 use super::codec;
+use super::history::History;
 use super::log::Log;
 use super::settings::Drive;
 use super::state_machine::blocking;
 use super::types::{LogId, Types, Vote};
 
 /// What the leader of a fork gets for each request.
-pub(super) const REJECTION: &str = "this leader's log contradicts entries that the server has committed: if the leader \
-    runs from an old copy of its data directory, or has joined such a server, restart it with an empty one and with retry_join";
+const REJECTION: &str = "this leader's log contradicts entries that the server has committed: if the leader runs from an \
+    old copy of its data directory, or has joined such a server, restart it with an empty one and with retry_join. If it was \
+    the only voter, recover from the server that rejects it, or empty that server to give up its later writes";
 
-/// The latest leader that has shown a fork.
+/// The sender of entries or of a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Leadership {
+    pub vote: Vote,
+    /// From the stream's introduction, if it had one.
+    pub run: Option<u64>,
+}
+
+/// Why a leader's request fails.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Rejection {
+    #[error("{REJECTION}")]
+    Forked,
+    #[error("a later leader has contacted the server")]
+    Superseded,
+}
+
+/// The results of the latest comparisons.
 #[derive(Default)]
-pub(super) struct Forks(Mutex<Option<Vote>>);
+pub(super) struct Forks(Mutex<Compared>);
 
-/// This server's vote and its last committed entry, as of one moment.
+#[derive(Default)]
+struct Compared {
+    accepted: Option<Leadership>,
+    rejected: Option<Leadership>,
+}
+
+/// This server's vote, and how far its log is settled.
+#[derive(Clone, Copy)]
 pub(super) struct Position {
     pub vote: Vote,
     pub committed: Option<LogId>,
+    /// At least `committed`. The log may not have this entry yet, and still hold a deposed leader's before it.
+    pub last_final: Option<LogId>,
+}
+
+impl Position {
+    /// A deposed leader may have entries that were never committed. Raft rejects it for its vote.
+    pub(super) fn has_deposed(&self, leader: Leadership) -> bool {
+        leader.vote.leader_id < self.vote.leader_id
+    }
 }
 
 impl Forks {
-    pub(super) fn is_known(&self, leader: &Vote) -> bool {
-        self.0.lock().as_ref() == Some(leader)
+    /// Compares the history of `leader`, if it has sent one, with this server's.
+    pub(super) fn check_history(
+        &self,
+        leader: Leadership,
+        theirs: Option<&History>,
+        own: Position,
+        ours: impl FnOnce() -> History,
+    ) -> Result<(), Rejection> {
+        let mut compared = self.0.lock();
+        if compared.rejected == Some(leader) {
+            return Err(Rejection::Forked);
+        }
+        if compared.accepted == Some(leader) || own.has_deposed(leader) {
+            return Ok(());
+        }
+        let Some(theirs) = theirs else { return Ok(()) };
+
+        // Raft has yet to store the vote of the accepted leader.
+        if compared.accepted.is_some_and(|accepted| accepted.vote.leader_id > leader.vote.leader_id) {
+            return Err(Rejection::Superseded);
+        }
+        if let Some(entry) = own.last_final.filter(|entry| theirs.lacks(*entry, &ours())) {
+            return Err(compared.reject(leader, entry));
+        }
+
+        compared.accepted = Some(leader);
+        Ok(())
     }
 
-    /// Whether the sender of `request` has a forked log.
-    pub(super) async fn detect(
+    /// Compares the entry IDs in a request of `leader` with this server's log.
+    pub(super) async fn check_entries(
         &self,
+        leader: Leadership,
         request: &AppendEntriesRequest<Types>,
-        own: Position,
+        committed: Option<LogId>,
         log: &Log,
         drive: Drive,
-    ) -> bool {
-        if self.is_known(&request.vote) {
-            return true;
-        }
-        // A deposed leader may have entries that were never committed. Raft rejects it for its vote.
-        let Some(committed) = own.committed.filter(|_| request.vote.leader_id >= own.vote.leader_id) else {
-            return false;
-        };
+    ) -> Result<(), Rejection> {
+        let Some(committed) = committed else { return Ok(()) };
 
         let entries = [request.entries.first(), request.entries.last()].map(|entry| Some(entry?.log_id));
         for id in [request.prev_log_id, request.leader_commit].into_iter().chain(entries).flatten() {
             if is_out_of_order(id, committed) || differs_from_log(id, committed, log, drive).await {
-                tracing::error!(leader = %request.vote, entry = %id, %committed, "rejected a Raft leader: {REJECTION}");
-                *self.0.lock() = Some(request.vote);
-                return true;
+                return Err(self.0.lock().reject(leader, committed));
             }
         }
-        false
+        Ok(())
+    }
+}
+
+impl Compared {
+    fn reject(&mut self, leader: Leadership, committed: LogId) -> Rejection {
+        tracing::error!(leader = %leader.vote, %committed, "rejected a Raft leader: {REJECTION}");
+        self.rejected = Some(leader);
+        Rejection::Forked
     }
 }
 

@@ -24,7 +24,9 @@ mod error;
 mod executor;
 mod fork;
 mod full_disk;
+mod history;
 mod kinship;
+mod lineage;
 mod log;
 mod membership;
 mod network;
@@ -72,6 +74,7 @@ pub use types::{Server, ServerId, ServerIdError};
 
 use compaction::Compactor;
 use election::ElectionTimer;
+use lineage::Lineage;
 use log::{Log, LogStore};
 use network::{Dialler, Links};
 use proposer::Proposal;
@@ -159,16 +162,29 @@ impl Consensus {
         }
         let snapshots = SnapshotStore::open(directory.fs(), directory.snapshots()).map_err(StartError::Snapshot)?;
         let (progress, applied) = watch::channel(None);
-        let applier = Applier::new(machine, snapshots.clone(), settings.drive, progress);
+        let lineage = Arc::new(Lineage::open(log.clone()).map_err(|error| StartError::Raft(error.to_string()))?);
+        let applier = Applier::new(machine, snapshots.clone(), lineage.clone(), settings.drive, progress);
         let config = Arc::new(settings.raft().validate().map_err(|error| StartError::Settings(error.to_string()))?);
         let timeouts = Arc::new(Timeouts::new(&settings));
-        let store = LogStore::new(log.clone(), timeouts.clone());
+        let store = LogStore::new(log.clone(), lineage.clone(), timeouts.clone());
         let threads = Threads::start(settings.drive).map_err(StartError::Thread)?;
-        let links = Links::new(directory.clone(), transport, tasks.clone(), threads.handle.clone(), timeouts);
+        let links = Links::new(
+            directory.clone(),
+            log.clone(),
+            lineage.clone(),
+            transport,
+            tasks.clone(),
+            threads.handle.clone(),
+            timeouts,
+        );
         let dialler = Dialler(links.clone());
-        let built = threads
-            .run(async move { Raft::build(id, config, dialler, store, applier).await.inspect(|raft| raft.run()) });
-        let raft = built.await.map_err(StartError::Thread)?.map_err(|error| StartError::Raft(error.to_string()))?;
+        let built = threads.run(async move {
+            let raft = Raft::build(id, config, dialler, store, applier).await.map_err(|error| error.to_string())?;
+            lineage.read_log().map_err(|error| error.to_string())?;
+            raft.run();
+            Ok(raft)
+        });
+        let raft = built.await.map_err(StartError::Thread)?.map_err(StartError::Raft)?;
         links.metrics.get_or_init(|| raft.metrics());
 
         // Before the restart, this server may have granted a lease that is still running. It does not vote until that

@@ -30,8 +30,9 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotOf, WatchReceiverOf};
-use openraft::{LinearizerOption, RaftMetrics};
+use openraft::{AsyncRuntime, LinearizerOption, RaftMetrics};
 use parking_lot::Mutex;
+use rand::RngExt;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
@@ -42,12 +43,15 @@ use super::address_overrides::AddressOverrides;
 use super::codec;
 use super::contact::Contact;
 use super::data_directory::DataDirectory;
+use super::executor::Executor;
 use super::kinship;
+use super::lineage::Lineage;
+use super::log::Log;
 use super::snapshot::SnapshotFile;
 use super::threads::spawn_on;
 use super::timeouts::Timeouts;
 use super::types::{LogId, Server, ServerId, Types, Vote};
-use super::wire::{self, PIPELINE, Reply, Request};
+use super::wire::{self, AppendFlags, Introduction, PIPELINE, Reply, Request};
 use followers::Followers;
 
 /// The maximum number of idle streams per server.
@@ -89,6 +93,8 @@ struct Connection {
     owed: VecDeque<usize>,
     /// How many bytes the transport has accepted. While this grows, the link is slow and not dead.
     written: Arc<AtomicU64>,
+    /// The vote of the last introduction that was sent.
+    introduced: Option<Vote>,
     broken: bool,
     tasks: Tasks,
 }
@@ -118,6 +124,9 @@ impl Connection {
         match self.outgoing.send(frame.into()).await {
             Ok(()) => {
                 self.owed.push_back(size);
+                if let Request::Append { vote, .. } | Request::SnapshotBegin { vote, .. } = request {
+                    self.introduced = Some((*vote).into());
+                }
                 Ok(())
             }
             Err(_) => {
@@ -183,7 +192,11 @@ impl Connection {
 /// What all clients of one server share.
 pub(super) struct Links {
     own: ServerId,
+    /// See [`Introduction::run`].
+    run: u64,
     directory: Arc<DataDirectory>,
+    log: Log,
+    pub(super) lineage: Arc<Lineage>,
     transport: SharedTransport,
     tasks: Tasks,
     /// Raft's runtime. It owns every stream, because one that a reader dialed may carry heartbeats later.
@@ -207,6 +220,8 @@ pub(super) struct Links {
 impl Links {
     pub(super) fn new(
         directory: Arc<DataDirectory>,
+        log: Log,
+        lineage: Arc<Lineage>,
         transport: SharedTransport,
         tasks: Tasks,
         runtime: Handle,
@@ -216,7 +231,10 @@ impl Links {
         let idle = Mutex::default();
         Arc::new(Self {
             own,
+            run: Executor::thread_rng().random(),
             directory,
+            log,
+            lineage,
             transport,
             tasks,
             runtime,
@@ -235,11 +253,21 @@ impl Links {
 
     /// Builds an append message. Its commit index is recorded before sending, because the follower may then apply it
     /// and serve it to readers.
-    fn append<'r>(&self, request: &'r AppendEntriesRequest<Types>, is_acknowledged: bool) -> Request<'r> {
+    fn append<'r>(
+        &self,
+        request: &'r AppendEntriesRequest<Types>,
+        flags: AppendFlags,
+        connection: &Connection,
+    ) -> Request<'r> {
         if let Some(committed) = &request.leader_commit {
             self.announced_commit.fetch_max(committed.index(), Ordering::SeqCst);
         }
-        wire::append(request, is_acknowledged)
+        wire::append(request, flags, self.introduction(request.vote, connection))
+    }
+
+    /// The introduction for a request under `vote`, unless `connection` has had it.
+    fn introduction(&self, vote: Vote, connection: &Connection) -> Option<Introduction> {
+        (connection.introduced != Some(vote)).then(|| Introduction { run: self.run, history: self.lineage.history() })
     }
 
     /// The options of a ReadIndex round at this server.
@@ -353,6 +381,7 @@ impl Links {
             incoming,
             owed: VecDeque::new(),
             written,
+            introduced: None,
             broken: false,
             tasks,
         };
@@ -435,8 +464,17 @@ impl PeerClient {
         Ok(self.connection.insert(connection))
     }
 
-    async fn call(&mut self, request: &Request<'_>, limit: Duration) -> Result<Reply, RpcError> {
-        let call = async { self.connection().await?.call(request, limit).await };
+    /// Sends the request that `build` makes for the current stream, and waits for its reply.
+    async fn call<'r>(
+        &mut self,
+        build: impl FnOnce(&Connection) -> Request<'r>,
+        limit: Duration,
+    ) -> Result<Reply, RpcError> {
+        let call = async {
+            let connection = self.connection().await?;
+            let request = build(connection);
+            connection.call(&request, limit).await
+        };
         let result = timeout(limit, call).await;
         self.tried(matches!(result, Ok(Ok(_))));
         result.unwrap_or_else(|_| Err(unreachable(format!("no response within {limit:?}"))))
@@ -449,8 +487,8 @@ impl PeerClient {
         }
     }
 
-    async fn candidacy(&mut self, request: &Request<'_>) -> Result<VoteResponse<Types>, RpcError> {
-        match self.call(request, self.links.timeouts.rpc()).await? {
+    async fn candidacy(&mut self, request: Request<'static>) -> Result<VoteResponse<Types>, RpcError> {
+        match self.call(|_| request, self.links.timeouts.rpc()).await? {
             Reply::Vote { vote, granted, last } => {
                 Ok(VoteResponse::new(Vote::from(vote), last.map(Into::into), granted))
             }
@@ -467,8 +505,10 @@ impl PeerClient {
 
     async fn send_snapshot(&mut self, vote: &Vote, snapshot: &SnapshotFile) -> Result<Vote, RpcError> {
         let length = snapshot.len();
+        let links = self.links.clone();
         let connection = self.connection().await?;
-        let begin = Request::SnapshotBegin { vote: vote.into(), length };
+        let introduction = links.introduction(*vote, connection);
+        let begin = Request::SnapshotBegin { vote: vote.into(), length, introduction };
         match connection.call(&begin, CHUNK_DEADLINE).await? {
             Reply::SnapshotTaken => {}
             _ => return Err(broken("unexpected reply type")),
@@ -497,7 +537,9 @@ impl RaftNetworkV2<Types> for PeerClient {
         _option: RPCOption,
     ) -> Result<AppendResult<Types>, RpcError> {
         let links = self.links.clone();
-        let reply = self.call(&links.append(&rpc, false), links.timeouts.rpc()).await?;
+        let reply = self
+            .call(|connection| links.append(&rpc, AppendFlags::default(), connection), links.timeouts.rpc())
+            .await?;
 
         reply
             .into_append_result(rpc.prev_log_id, wire::last_log_id(&rpc))
@@ -518,11 +560,11 @@ impl RaftNetworkV2<Types> for PeerClient {
     async fn vote(&mut self, rpc: VoteRequest<Types>, _option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
         // The voters get a full election timeout, however long the fsync of the own vote took.
         self.links.contact.restart_timer();
-        self.candidacy(&Request::Vote((&rpc).into())).await
+        self.candidacy(Request::Vote((&rpc).into())).await
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<Types>, _option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
-        self.candidacy(&Request::PreVote((&rpc).into())).await
+        self.candidacy(Request::PreVote((&rpc).into())).await
     }
 
     async fn full_snapshot(
@@ -559,7 +601,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: TransferLeaderRequest<Types>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RpcError> {
-        match self.call(&wire::transfer(&request), self.links.timeouts.rpc()).await? {
+        match self.call(|_| wire::transfer(&request), self.links.timeouts.rpc()).await? {
             Reply::TransferLeader { accepted: true } => Ok(Ok(())),
             Reply::TransferLeader { accepted: false } => {
                 let expected = request.last_log_id().copied();

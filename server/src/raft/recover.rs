@@ -133,6 +133,13 @@ impl Survivor {
         let entries = entries.iter().map(|entry| (entry.log_id.index(), codec::encode_entry(entry))).collect();
         let vote = Vote { leader_id: leader, committed: true };
         self.log.save_vote(codec::encode_vote(&vote), Box::new(|_| {}))?;
+        // The new membership may elect a leader that lacks an entry which was final, but not known to be committed.
+        if let Some(mark) = self.log.committed()
+            && codec::decode_final(&mark).map_err(std::io::Error::from)?.is_some()
+        {
+            let committed = codec::decode_position(&mark).map_err(std::io::Error::from)?;
+            self.log.save_committed(codec::encode_commit_mark(&committed, None))?;
+        }
         if self.log.last_index().is_none_or(|last| last < self.last.index()) {
             // The server stopped after receiving a snapshot but before purging the older log.
             self.log.purge(self.last.index(), codec::encode_position(&self.last), Box::new(|_| {}))?;
@@ -176,7 +183,7 @@ mod tests {
         log.append(vec![(0, entry)], Box::new(|outcome| outcome.unwrap())).unwrap();
         assert_eq!(flusher.step(), Progress::Flushed);
         let meta = SnapshotMeta { last_log_id: Some(at(500)), ..SnapshotMeta::default() };
-        SnapshotStore::open(directory.fs(), directory.snapshots()).unwrap().build(&meta, |_| Ok(())).unwrap();
+        SnapshotStore::open(directory.fs(), directory.snapshots()).unwrap().build(&meta, None, |_| Ok(())).unwrap();
 
         let voters = BTreeMap::from([(own, Server { name: "s1".into(), address: "s1:8300".into() })]);
         Survivor::of(&directory).unwrap().recover(voters, BTreeMap::new(), &[]).unwrap();

@@ -20,7 +20,7 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::codec;
 use super::data_directory::DataDirectory;
-use super::fork::{self, Forks, Position};
+use super::fork::{Forks, Leadership, Position, Rejection};
 use super::kinship::{self, Listing, OnlyVoters, Sender};
 use super::log::{Extent, Log};
 use super::network::Links;
@@ -29,7 +29,7 @@ use super::snapshot::{Incoming, SnapshotStore};
 use super::state_machine::{Applier, blocking};
 use super::throttle::Throttle;
 use super::types::{Entry, Payload, ServerId, Types, Vote};
-use super::wire::{self, Candidacy, PIPELINE, Reply, Request};
+use super::wire::{self, Candidacy, Introduction, PIPELINE, Reply, Request};
 
 /// Timeout for the peer's hello.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
@@ -81,6 +81,14 @@ pub(super) struct Reverted {
     pub is_marked: bool,
 }
 
+/// What one stream retains between its requests.
+#[derive(Default)]
+struct StreamState {
+    /// The latest introduction of the sender as a leader.
+    introduction: Option<Introduction>,
+    receiving: Option<Receiving>,
+}
+
 /// A snapshot that is being received.
 struct Receiving {
     vote: Vote,
@@ -114,7 +122,7 @@ impl Service {
             Err(why) => return Err(reject(&mut sink, why).await),
         };
 
-        let mut receiving = None;
+        let mut state = StreamState::default();
         let mut replies: FuturesOrdered<BoxFuture<'static, Reply>> = FuturesOrdered::new();
         loop {
             tokio::select! {
@@ -129,7 +137,7 @@ impl Service {
                     if let Err(why) = self.check_kinship(&sender) {
                         return Err(reject(&mut sink, why).await);
                     }
-                    replies.push_back(self.respond(frame.freeze(), &mut receiving).await?);
+                    replies.push_back(self.respond(frame.freeze(), &mut state).await?);
                 }
             }
         }
@@ -180,9 +188,61 @@ impl Service {
         membership.voter_ids().next().is_some() && kinship::has_no_voter_but(membership, self.directory.server_id())
     }
 
-    fn position(&self) -> Position {
+    /// Reads the log's marks too, because the metrics are empty for a moment after the start.
+    fn position(&self) -> std::io::Result<Position> {
+        // The entry comes first: with an older vote, a deposed leader would be held to its successor's entries.
+        let marked = self.links.lineage.last_final()?;
+        let stored = self.log.vote().map(|body| codec::decode_vote(&body)).transpose()?;
         let metrics = self.metrics.borrow_watched();
-        Position { vote: metrics.vote, committed: metrics.local_committed }
+
+        let vote = stored.filter(|stored| *stored > metrics.vote).unwrap_or(metrics.vote);
+        Ok(Position { vote, committed: metrics.local_committed, last_final: marked.max(metrics.local_committed) })
+    }
+
+    /// Rejects a leader whose history shows a fork.
+    fn check_leader(&self, vote: Vote, state: &StreamState, own: Position) -> Result<Leadership, Rejection> {
+        let introduction = state.introduction.as_ref();
+        let leader = Leadership { vote, run: introduction.map(|introduction| introduction.run) };
+        let theirs = introduction.map(|introduction| &introduction.history);
+
+        self.forks.check_history(leader, theirs, own, || self.links.lineage.history())?;
+        Ok(leader)
+    }
+
+    /// Decides whether Raft gets `request`, whose frame has this many `bytes`. The error is the reply.
+    async fn prepare_append(
+        &self,
+        request: &AppendEntriesRequest<Types>,
+        is_final: bool,
+        bytes: usize,
+        state: &StreamState,
+    ) -> Result<(), Reply> {
+        let own = self.position().map_err(failed)?;
+        let leader = self.check_leader(request.vote, state, own).map_err(failed)?;
+        let is_current = !own.has_deposed(leader);
+        if is_current {
+            self.forks.check_entries(leader, request, own.committed, &self.log, self.drive).await.map_err(failed)?;
+        }
+
+        if !self.admit(&request.entries, bytes).await {
+            return Err(failed("its disk is full, or too slow to compact the log"));
+        }
+
+        if let Some(last) = request.entries.last().filter(|_| is_final && is_current) {
+            self.links.lineage.mark_final(last.log_id).map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// Opens the file for a snapshot of `length` bytes. The error is the reply.
+    fn begin_snapshot(&self, vote: Vote, length: u64, state: &mut StreamState) -> Result<Reply, Reply> {
+        state.receiving = None;
+        self.check_leader(vote, state, self.position().map_err(failed)?).map_err(failed)?;
+
+        let serial = self.next_incoming.fetch_add(1, Ordering::Relaxed);
+        let file = self.snapshots.incoming(serial).map_err(failed)?;
+        state.receiving = Some(Receiving { vote, length, file });
+        Ok(Reply::SnapshotTaken)
     }
 
     fn check_kinship(&self, sender: &Sender) -> Result<(), String> {
@@ -192,14 +252,20 @@ impl Service {
         kinship::check(&self.directory, sender, listing)
     }
 
-    /// Starts handling one request. Changes to `receiving` complete before this returns.
+    /// Starts handling one request. Changes to `state` complete before this returns.
     async fn respond(
         self: &Arc<Self>,
         frame: Bytes,
-        receiving: &mut Option<Receiving>,
+        state: &mut StreamState,
     ) -> Result<BoxFuture<'static, Reply>, ServeError> {
         let request = codec::decode::<Request<'_>>("request", &frame);
-        let request = request.map_err(|error| ServeError::Protocol(error.to_string()))?;
+        let mut request = request.map_err(|error| ServeError::Protocol(error.to_string()))?;
+        // A stream gets an introduction once, even if that request fails.
+        if let Request::Append { introduction, .. } | Request::SnapshotBegin { introduction, .. } = &mut request
+            && introduction.is_some()
+        {
+            state.introduction = introduction.take();
+        }
         if let Some(reverted) = &*self.reverted.borrow() {
             return Err(ServeError::Refused(reverted.why.clone()));
         }
@@ -214,14 +280,11 @@ impl Service {
         let service = self.clone();
         Ok(match request {
             Request::Hello { .. } => return Err(ServeError::Protocol("duplicate hello".to_owned())),
-            Request::Append { vote, previous, committed, entries, is_acknowledged } => {
+            Request::Append { vote, previous, committed, entries, is_acknowledged, is_final, .. } => {
                 let request = wire::append_request(vote, previous, committed, entries, &frame)
                     .map_err(|error| ServeError::Protocol(error.to_string()))?;
-                if self.forks.detect(&request, self.position(), &self.log, self.drive).await {
-                    return Ok(async { failed(fork::REJECTION) }.boxed());
-                }
-                if !self.admit(&request.entries, frame.len()).await {
-                    return Ok(async { failed("its disk is full, or too slow to compact the log") }.boxed());
+                if let Err(reply) = self.prepare_append(&request, is_final == Some(true), frame.len(), state).await {
+                    return Ok(async move { reply }.boxed());
                 }
                 async move { service.append(request, is_acknowledged == Some(true)).await }.boxed()
             }
@@ -238,24 +301,12 @@ impl Service {
                 .boxed()
             }
             Request::ReadIndex => async move { service.read_index().await }.boxed(),
-            Request::SnapshotBegin { vote, length } => {
-                *receiving = None;
-                let vote = vote.into();
-                if self.forks.is_known(&vote) {
-                    return Ok(async { failed(fork::REJECTION) }.boxed());
-                }
-                let serial = self.next_incoming.fetch_add(1, Ordering::Relaxed);
-                let reply = match self.snapshots.incoming(serial) {
-                    Ok(file) => {
-                        *receiving = Some(Receiving { vote, length, file });
-                        Reply::SnapshotTaken
-                    }
-                    Err(error) => failed(error),
-                };
+            Request::SnapshotBegin { vote, length, .. } => {
+                let (Ok(reply) | Err(reply)) = self.begin_snapshot(vote.into(), length, state);
                 async move { reply }.boxed()
             }
             Request::SnapshotChunk { bytes } => {
-                let reply = self.chunk(receiving, bytes).await;
+                let reply = self.chunk(&mut state.receiving, bytes).await;
                 async move { reply }.boxed()
             }
         })
@@ -334,7 +385,7 @@ impl Service {
         if Instant::now() < self.votes_from {
             return failed("this server started a moment ago and does not vote yet");
         }
-        let request = candidacy.into_request(self.position().vote);
+        let request = candidacy.into_request(self.metrics.borrow_watched().vote);
         let voted = if counts {
             let _handling = self.links.contact.handling();
             let voted = self.raft.vote(request).await;

@@ -22,13 +22,14 @@ use parking_lot::Mutex;
 
 use super::codec::{self, SnapshotForm};
 use super::disk_pacing::{self, WRITTEN_AT_ONCE};
+use super::history::History;
 use super::types::SnapshotMeta;
 
 /// The chunk size for reading and sending.
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
 /// The write buffer. It is smaller than a paced piece, so that encoding is paced too.
 const BUFFER_BYTES: usize = 64 << 10;
-/// The maximum metadata size. It holds only a membership.
+/// The maximum metadata size. It holds only a membership and a history.
 const META_LIMIT: u32 = 1 << 20;
 
 const MAGIC: [u8; 8] = *b"lictor-s";
@@ -45,6 +46,8 @@ pub(super) struct SnapshotFile {
     path: PathBuf,
     len: u64,
     content: std::ops::Range<u64>,
+    /// The history of the log that it replaces.
+    pub history: Arc<History>,
 }
 
 impl SnapshotFile {
@@ -54,7 +57,7 @@ impl SnapshotFile {
         fs.create_dir_all(Path::new("/"))?;
 
         let path = PathBuf::from("/empty");
-        Ok(Self { file: fs.open(&path, Open::Empty)?, path, len: 0, content: 0..0 })
+        Ok(Self { file: fs.open(&path, Open::Empty)?, path, len: 0, content: 0..0, history: Arc::default() })
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -180,11 +183,15 @@ impl SnapshotStore {
     pub(super) fn build(
         &self,
         meta: &SnapshotMeta,
+        history: Option<History>,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<SnapshotFile> {
         let path = self.path_of(meta);
         let temporary = path.with_extension("building.new");
-        let built = self.write(&temporary, meta, write).and_then(|()| self.verify(temporary.clone()));
+        let mut form = SnapshotForm::from(meta);
+        form.history = history;
+
+        let built = self.write(&temporary, &form, write).and_then(|()| self.verify(temporary.clone()));
         self.gauges.has_failed.store(built.is_err(), Ordering::Relaxed);
         if built.is_err() {
             // Free the space, since the disk is most likely full.
@@ -198,11 +205,11 @@ impl SnapshotStore {
     fn write(
         &self,
         path: &Path,
-        meta: &SnapshotMeta,
+        form: &SnapshotForm,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
         let file = self.fs.open(path, Open::Empty)?;
-        let description = codec::encode(&SnapshotForm::from(meta));
+        let description = codec::encode(form);
         let mut head = Vec::with_capacity(HEAD as usize + description.len());
         head.extend_from_slice(&MAGIC);
         head.extend_from_slice(&VERSION.to_le_bytes());
@@ -312,11 +319,12 @@ impl SnapshotStore {
         if tail[8..12] != sum.to_le_bytes() {
             return Err(damaged(&path, "the checksum of its content does not match"));
         }
-        let form: SnapshotForm = codec::decode("description of a snapshot", &description)?;
+        let mut form: SnapshotForm = codec::decode("description of a snapshot", &description)?;
+        let history = Arc::new(form.history.take().unwrap_or_default());
         let mut opened = self.opened.lock();
         opened.retain(|file| file.strong_count() > 0);
         opened.push(Arc::downgrade(&file));
-        Ok((form.try_into()?, SnapshotFile { file, path, len, content: start..len - TAIL }))
+        Ok((form.try_into()?, SnapshotFile { file, path, len, content: start..len - TAIL, history }))
     }
 }
 
@@ -379,7 +387,7 @@ mod tests {
     }
 
     fn build(store: &SnapshotStore, index: u64, content: &[u8]) -> io::Result<SnapshotFile> {
-        store.build(&meta(index), |to| to.write_all(content))
+        store.build(&meta(index), None, |to| to.write_all(content))
     }
 
     pub(super) fn content(snapshot: &SnapshotFile) -> Vec<u8> {
@@ -428,7 +436,7 @@ mod tests {
         let (from, fs) = (MemoryFs::new(), MemoryFs::new());
         let sent = build(&store(&from), 300, b"later").unwrap();
         let target = store(&fs);
-        let written = target.build(&meta(5), |to| {
+        let written = target.build(&meta(5), None, |to| {
             let mut incoming = target.incoming(1)?;
             incoming.push(&sent.chunk(0)?)?;
             let (received, snapshot) = incoming.finish()?;

@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::batch;
+use super::history::History;
+use super::lineage::Lineage;
 use super::settings::Drive;
 use super::snapshot::{SnapshotFile, SnapshotStore};
 use super::types::{LogId, Outcomes, Payload, SnapshotMeta, StoredMembership, Types};
@@ -68,6 +70,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 pub(super) struct Applier {
     machine: Arc<dyn StateMachine>,
     snapshots: SnapshotStore,
+    lineage: Arc<Lineage>,
     drive: Drive,
     applied: Option<LogId>,
     membership: StoredMembership,
@@ -78,10 +81,11 @@ impl Applier {
     pub(super) fn new(
         machine: Arc<dyn StateMachine>,
         snapshots: SnapshotStore,
+        lineage: Arc<Lineage>,
         drive: Drive,
         progress: watch::Sender<Option<LogId>>,
     ) -> Self {
-        Self { machine, snapshots, drive, applied: None, membership: StoredMembership::default(), progress }
+        Self { machine, snapshots, lineage, drive, applied: None, membership: StoredMembership::default(), progress }
     }
 }
 
@@ -139,7 +143,11 @@ impl RaftStateMachine<Types> for Applier {
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
+        let mut history = self.lineage.history();
+        history.truncate(self.applied.map_or(0, |applied| applied.index + 1));
+
         Builder {
+            history,
             meta: SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() },
             view: Mutex::new(Some(self.machine.snapshot())),
             snapshots: self.snapshots.clone(),
@@ -151,6 +159,7 @@ impl RaftStateMachine<Types> for Applier {
         let machine = self.machine.clone();
         let snapshots = self.snapshots.clone();
         let installed = meta.clone();
+        let history = snapshot.history.clone();
         blocking(self.drive, move || {
             snapshots.install(&installed, &snapshot)?;
             let mut reader = snapshot.reader();
@@ -158,6 +167,9 @@ impl RaftStateMachine<Types> for Applier {
         })
         .await?;
 
+        if let Some(last) = meta.last_log_id {
+            self.lineage.install(&history, last);
+        }
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.progress.send_replace(self.applied);
@@ -176,6 +188,7 @@ impl RaftStateMachine<Types> for Applier {
 /// Writes one snapshot.
 pub(super) struct Builder {
     meta: SnapshotMeta,
+    history: History,
     view: Mutex<Option<Box<dyn SnapshotView>>>,
     snapshots: SnapshotStore,
     drive: Drive,
@@ -194,7 +207,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
         // The view is dropped there too, which frees every row that has changed since it was taken.
         let snapshots = self.snapshots.clone();
         let meta = self.meta.clone();
-        let built = blocking(self.drive, move || snapshots.build(&meta, |to| view.write(to))).await;
+        let history = Some(self.history.clone());
+        let built = blocking(self.drive, move || snapshots.build(&meta, history, |to| view.write(to))).await;
 
         match built {
             Ok(snapshot) => Ok(Snapshot { meta: self.meta.clone(), snapshot }),

@@ -13,6 +13,7 @@ use openraft::raft::{
 use tokio_util::codec::LengthDelimitedCodec;
 
 use super::codec::{Ballot, DecodeError, EntryForm, Position};
+use super::history::History;
 use super::types::{LogId, ServerId, Types, Vote};
 
 /// The version of this protocol.
@@ -35,6 +36,17 @@ pub(super) struct Candidacy {
     last: Option<Position>,
     #[n(2)]
     transfer: bool,
+}
+
+/// What a leader adds to the first request that it sends on a stream under a vote. Releases before 0.7.0 neither send
+/// nor read it.
+#[derive(Debug, Encode, Decode)]
+pub(super) struct Introduction {
+    /// Random for each start of the leader. An old copy of a server can have the same vote as the original.
+    #[n(0)]
+    pub run: u64,
+    #[n(1)]
+    pub history: History,
 }
 
 #[derive(Debug, Encode, Decode)]
@@ -67,6 +79,11 @@ pub(super) enum Request<'b> {
         /// Whether the recipient has acknowledged `previous` to this leader. Release 0.1.0 neither sends nor reads it.
         #[n(4)]
         is_acknowledged: Option<bool>,
+        /// Whether every later leader must have `entries`. Releases before 0.7.0 neither send nor read it.
+        #[n(5)]
+        is_final: Option<bool>,
+        #[n(6)]
+        introduction: Option<Introduction>,
     },
     #[n(2)]
     Vote(#[n(0)] Candidacy),
@@ -91,6 +108,8 @@ pub(super) enum Request<'b> {
         vote: Ballot,
         #[n(1)]
         length: u64,
+        #[n(2)]
+        introduction: Option<Introduction>,
     },
     /// The next part. The last one is answered with [`Reply::Snapshot`] when all is installed, the others at once.
     #[n(7)]
@@ -149,13 +168,26 @@ pub(super) enum Reply {
     Refused(#[n(0)] String),
 }
 
-pub(super) fn append(request: &AppendEntriesRequest<Types>, is_acknowledged: bool) -> Request<'_> {
+/// What the sender knows of an append request beyond Raft's own fields.
+#[derive(Clone, Copy, Default)]
+pub(super) struct AppendFlags {
+    pub is_acknowledged: bool,
+    pub is_final: bool,
+}
+
+pub(super) fn append(
+    request: &AppendEntriesRequest<Types>,
+    flags: AppendFlags,
+    introduction: Option<Introduction>,
+) -> Request<'_> {
     Request::Append {
         vote: (&request.vote).into(),
         previous: request.prev_log_id.as_ref().map(Into::into),
         committed: request.leader_commit.as_ref().map(Into::into),
         entries: request.entries.iter().map(Into::into).collect(),
-        is_acknowledged: is_acknowledged.then_some(true),
+        is_acknowledged: flags.is_acknowledged.then_some(true),
+        is_final: flags.is_final.then_some(true),
+        introduction,
     }
 }
 
@@ -281,8 +313,9 @@ mod tests {
                 Entry { log_id: log_id(8), payload: Payload::Blank },
             ],
         };
-        let frame = Bytes::from(codec::encode(&append(&sent, true)));
-        let Request::Append { vote, previous, committed, entries, is_acknowledged } =
+        let flags = AppendFlags { is_acknowledged: true, is_final: false };
+        let frame = Bytes::from(codec::encode(&append(&sent, flags, None)));
+        let Request::Append { vote, previous, committed, entries, is_acknowledged, .. } =
             codec::decode("request", &frame).unwrap()
         else {
             panic!("another request");
@@ -340,6 +373,24 @@ mod tests {
         for is_disk_full in [None, Some(true)] {
             codec::decode::<Released>("reply", &codec::encode(&Reply::Appended { is_disk_full })).unwrap();
         }
+    }
+
+    #[test]
+    fn released_servers_ignore_an_introduction() {
+        #[derive(Encode, Decode)]
+        enum Released {
+            #[n(6)]
+            SnapshotBegin(#[n(0)] Ballot, #[n(1)] u64),
+        }
+        let vote = Ballot::from(&Vote::new(1, ServerId([9; 16])));
+
+        let released = codec::encode(&Released::SnapshotBegin(vote, 5));
+        let decoded = codec::decode("request", &released);
+        assert!(matches!(decoded, Ok(Request::SnapshotBegin { length: 5, introduction: None, .. })));
+
+        let introduction = Some(Introduction { run: 1, history: History::default() });
+        let current = codec::encode(&Request::SnapshotBegin { vote, length: 5, introduction });
+        assert!(matches!(codec::decode("request", &current), Ok(Released::SnapshotBegin(_, 5))));
     }
 
     #[test]

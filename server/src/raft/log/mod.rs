@@ -456,6 +456,12 @@ impl Log {
         !self.is_full() || self.unused_bytes() >= TERM_BYTES
     }
 
+    /// Whether the log is neither poisoned nor closed, so that no completed change has failed.
+    pub(super) fn is_writable(&self) -> bool {
+        let state = self.shared.state.lock();
+        state.poisoned.is_none() && !state.closed
+    }
+
     /// Whether the disk has no space for another segment.
     pub(super) fn is_full(&self) -> bool {
         self.shared.full.load(Ordering::Relaxed)

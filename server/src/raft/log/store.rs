@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::{Completion, Log, LogError};
 use crate::raft::codec;
+use crate::raft::lineage::Lineage;
 use crate::raft::timeouts::Timeouts;
 use crate::raft::types::{Entry, LogId, Types, Vote};
 
@@ -22,12 +23,13 @@ const REPLICATION_BYTES: usize = 4 << 20;
 #[derive(Clone)]
 pub(in crate::raft) struct LogStore {
     log: Log,
+    lineage: Arc<Lineage>,
     timeouts: Arc<Timeouts>,
 }
 
 impl LogStore {
-    pub(in crate::raft) fn new(log: Log, timeouts: Arc<Timeouts>) -> Self {
-        Self { log, timeouts }
+    pub(in crate::raft) fn new(log: Log, lineage: Arc<Lineage>, timeouts: Arc<Timeouts>) -> Self {
+        Self { log, lineage, timeouts }
     }
 
     /// Wraps `completion` to report the write's latency to the adaptive timeouts.
@@ -115,7 +117,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
-            self.log.save_committed(codec::encode_position(&committed))?;
+            self.lineage.save_committed(committed)?;
         }
         Ok(())
     }
@@ -129,23 +131,30 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let entries = entries.into_iter().map(|entry| (entry.log_id.index(), codec::encode_entry(&entry))).collect();
+        let mut records = Vec::new();
+        for entry in entries {
+            self.lineage.append(&entry);
+            records.push((entry.log_id.index(), codec::encode_entry(&entry)));
+        }
         self.log.room().await;
 
         // Raft counts the entries as stored here only when the flusher calls this, after its fsync.
         let completion: Completion = Box::new(move |outcome| callback.io_completed(outcome.map_err(io::Error::from)));
-        self.log.append(entries, self.timed(completion))?;
+        self.log.append(records, self.timed(completion))?;
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let (completion, outcome) = awaited();
-        self.log.truncate(last_log_id.map_or(0, |last| last.index() + 1), completion)?;
+        let from = last_log_id.map_or(0, |last| last.index() + 1);
+        self.lineage.truncate(from);
+        self.log.truncate(from, completion)?;
         outcome.await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         let (completion, outcome) = awaited();
+        self.lineage.purge(log_id.index());
         self.log.purge(log_id.index(), codec::encode_position(&log_id), completion)?;
         outcome.await
     }

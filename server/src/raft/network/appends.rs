@@ -2,6 +2,7 @@
 //!
 //! Invariants
 //! - Raft never receives a conflict for an acknowledged entry. A follower that lost one counts as unreachable.
+//! - A leader that is part of every quorum sends only entries that are on its disk, and marks them as final.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -9,13 +10,15 @@ use std::time::Duration;
 
 use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt};
+use openraft::RaftMetrics;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::BoxStream;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{PeerClient, RpcError, broken, unreachable};
-use crate::raft::types::{LogId, Types, Vote};
-use crate::raft::wire::{self, PIPELINE, Reply};
+use super::{Links, PeerClient, RpcError, broken, unreachable};
+use crate::raft::types::{LogId, ServerId, Types, Vote};
+use crate::raft::wire::{self, AppendFlags, PIPELINE, Reply};
 
 /// How long a commit notification waits to piggyback on the next entry. A message costs the same with or without an
 /// entry.
@@ -23,6 +26,9 @@ pub(in crate::raft) const COMMIT_DELAY: Duration = Duration::from_millis(2);
 
 /// The rate that is assumed for requests whose progress is hidden, because the socket has buffered them: 1 Mbit/s.
 const BUFFERED_BYTES_PER_SECOND: usize = 128 * 1024;
+
+/// How long a request waits for the leader's own fsync. Raft then makes a new one.
+const FLUSH_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Sends Raft's requests and returns the stream of results.
 pub(super) fn replies<'s>(
@@ -73,6 +79,48 @@ async fn receive(client: &mut PeerClient, inflight: usize) -> Result<Reply, RpcE
     }
 }
 
+/// Whether no other server can be elected without the vote of `own`, whichever of its memberships counts.
+fn is_in_every_quorum(own: ServerId, metrics: &RaftMetrics<Types>) -> bool {
+    [&metrics.committed_membership_config, &metrics.membership_config].into_iter().all(|stored| {
+        stored.membership().get_joint_config().iter().any(|voters| voters.len() == 1 && voters.contains(&own))
+    })
+}
+
+/// If this server is part of every quorum, waits until the entries of `request` are on its disk. Returns whether that
+/// has made them final. Otherwise a learner could not distinguish this server's crash from the start of an old copy.
+async fn make_final(links: &Links, request: &AppendEntriesRequest<Types>) -> bool {
+    let (Some(entry), Some(metrics)) = (request.entries.last(), links.metrics.get()) else { return false };
+    let last = Some(entry.log_id);
+    if !is_in_every_quorum(links.own, &metrics.borrow_watched()) {
+        return false;
+    }
+    if request.leader_commit >= last {
+        return true;
+    }
+
+    links.log.flushed().await;
+    if !links.log.is_writable() {
+        return false;
+    }
+
+    // Metrics lag behind the log, and one of these entries may have changed the membership.
+    let mut metrics = metrics.clone();
+    loop {
+        {
+            let now = metrics.borrow_watched();
+            if now.vote.leader_id > request.vote.leader_id {
+                return false;
+            }
+            if now.vote.leader_id == request.vote.leader_id && now.last_log_index >= Some(entry.log_id.index) {
+                return now.local_committed >= last || is_in_every_quorum(links.own, &now);
+            }
+        }
+        if metrics.changed().await.is_err() {
+            return false;
+        }
+    }
+}
+
 /// An append request in flight.
 #[derive(Clone, Copy, Default)]
 struct Sent {
@@ -118,7 +166,10 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
             let Some(request) = due else { continue };
             let (vote, previous) = (request.vote, request.prev_log_id);
             let is_acknowledged = self.client.links.followers.has_acknowledged(vote, self.client.target, previous);
-            let sent = timeout(deadline, self.send(&request, is_acknowledged)).await;
+            let Ok(is_final) = timeout(FLUSH_DEADLINE, make_final(&self.client.links, &request)).await else {
+                return Some(self.take(Sent::default(), Err(broken("this server's own fsync did not finish in time"))));
+            };
+            let sent = timeout(deadline, self.send(&request, AppendFlags { is_acknowledged, is_final })).await;
             if let Err(error) = sent.unwrap_or_else(|_| Err(unreachable("the follower cannot be reached"))) {
                 return Some(self.take(Sent::default(), Err(error)));
             }
@@ -146,21 +197,20 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
         None
     }
 
-    async fn send(&mut self, request: &AppendEntriesRequest<Types>, is_acknowledged: bool) -> Result<(), RpcError> {
+    async fn send(&mut self, request: &AppendEntriesRequest<Types>, flags: AppendFlags) -> Result<(), RpcError> {
         let replicated_from = self.client.links.replicated_from.load(Ordering::Relaxed);
         if request.entries.first().is_some_and(|entry| entry.log_id.index() < replicated_from) {
             return Err(broken("the follower lags too far, and gets a snapshot instead"));
         }
 
-        let message = self.client.links.append(request, is_acknowledged);
+        // Never reconnect while replies are outstanding: they arrive on this stream.
         if self.inflight.is_empty() {
-            self.client.connection().await?.send(&message).await
-        } else if let Some(connection) = &mut self.client.connection {
-            // Never reconnect here: the outstanding replies arrive on this stream.
-            connection.send(&message).await
-        } else {
-            Err(broken("the stream ended"))
+            self.client.connection().await?;
         }
+        let connection = self.client.connection.as_mut().ok_or_else(|| broken("the stream ended"))?;
+
+        let message = self.client.links.append(request, flags, connection);
+        connection.send(&message).await
     }
 
     fn take(&mut self, sent: Sent, reply: Result<Reply, RpcError>) -> Result<AppendResult<Types>, RpcError> {

@@ -30,7 +30,7 @@ fn content_of(index: u64) -> Vec<u8> {
 }
 
 fn build(store: &SnapshotStore, index: u64) -> SnapshotFile {
-    store.build(&meta(index), |to| to.write_all(&content_of(index))).unwrap()
+    store.build(&meta(index), None, |to| to.write_all(&content_of(index))).unwrap()
 }
 
 /// The index and the content of the latest snapshot.

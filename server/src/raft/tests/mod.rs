@@ -5,6 +5,7 @@ mod commits;
 pub(super) mod crash_points;
 mod golden;
 mod harness;
+mod old_copies;
 mod regressions;
 mod slow_links;
 mod snapshots;

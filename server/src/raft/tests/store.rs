@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use super::harness::Machine;
 use crate::raft::Settings;
 use crate::raft::data_directory::DataDirectory;
+use crate::raft::lineage::Lineage;
 use crate::raft::log::{Log, LogOptions, LogStore};
 use crate::raft::settings::Drive;
 use crate::raft::snapshot::SnapshotStore;
@@ -55,8 +56,9 @@ impl StoreBuilder<Types, LogStore, Applier, Stop> for Builder {
         tasks.spawn(flusher.drive_in_task());
         let snapshots = SnapshotStore::open(fs, directory.snapshots()).unwrap();
         let machine = Arc::new(Machine::default());
-        let applier = Applier::new(machine, snapshots, Drive::Tasks, watch::Sender::new(None));
-        Ok((Stop(tasks), LogStore::new(log, Arc::new(Timeouts::new(&Settings::default()))), applier))
+        let lineage = Arc::new(Lineage::open(log.clone()).unwrap());
+        let applier = Applier::new(machine, snapshots, lineage.clone(), Drive::Tasks, watch::Sender::new(None));
+        Ok((Stop(tasks), LogStore::new(log, lineage, Arc::new(Timeouts::new(&Settings::default()))), applier))
     }
 }
 
