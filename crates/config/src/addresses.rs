@@ -237,6 +237,9 @@ pub(crate) fn rendered_texts(keys: &mut Keys<'_>, key: &str, host: &Host) -> Vec
             // Skip entries that failed to render; their errors are already reported.
             let rendered = rendered_if_any(keys, key, text, host).unwrap_or_default();
             texts.extend(rendered.split_whitespace().filter(|_| !rendered.contains("{{")).map(str::to_owned));
+        } else if text.trim().is_empty() {
+            // Configuration management writes this for an unset variable.
+            keys.warnings.push(format!("{key} has an empty entry; skipping it"));
         } else {
             texts.push(text);
         }

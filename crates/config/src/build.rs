@@ -8,7 +8,7 @@ use lictor_types::session::{TTL_MAX, TTL_MIN};
 use serde_json::{Map, Value};
 
 use crate::addresses::{addresses, ports, rendered_texts, unix_sockets};
-use crate::definitions::{check_settings, config_entries, definitions, watches};
+use crate::definitions::{check_settings, config_entries, definitions, standalone_check, watches};
 use crate::dns::dns;
 use crate::gossip::gossip;
 use crate::initial_tokens::initial_tokens;
@@ -22,10 +22,7 @@ use crate::node::{
 use crate::security::safety;
 use crate::telemetry::telemetry;
 use crate::tls::tls;
-use crate::{
-    AclConfig, Autopilot, CheckDefinition, Config, ConfigProblem, DownPolicy, Host, Join, RaftLog, ServiceDefinition,
-    join,
-};
+use crate::{AclConfig, Autopilot, Config, ConfigProblem, DownPolicy, Host, Join, RaftLog, ServiceDefinition, join};
 
 /// Minimum Raft entries between snapshots, each of which writes the entire state.
 const SNAPSHOT_ENTRIES_MIN: u32 = 16;
@@ -93,7 +90,7 @@ pub(crate) fn build(
         default_intention_allow,
         dns: dns(&mut keys, host),
         services: definitions(&mut keys, "services", ServiceDefinition::from_json),
-        checks: definitions(&mut keys, "checks", CheckDefinition::from_json),
+        checks: definitions(&mut keys, "checks", standalone_check),
         watches: watches(&mut keys),
         config_entries: config_entries(&mut keys),
         mesh_authority,
@@ -129,7 +126,7 @@ pub(crate) fn build(
 
 /// Clients could not renew a TTL below one second in time.
 fn session_ttl_min(keys: &mut Keys<'_>) -> Duration {
-    let least = keys.duration("session_ttl_min").unwrap_or(TTL_MIN);
+    let least = keys.duration("session_ttl_min").filter(|least| !least.is_zero()).unwrap_or(TTL_MIN);
     if !(SESSION_TTL_LEAST..=TTL_MAX).contains(&least) {
         let [shown, from, to] = [least, SESSION_TTL_LEAST, TTL_MAX].map(lictor_types::duration::format);
         keys.invalid(format!("session_ttl_min {shown} must be between {from} and {to}"));
@@ -139,7 +136,10 @@ fn session_ttl_min(keys: &mut Keys<'_>) -> Duration {
 
 fn raft(keys: &mut Keys<'_>) -> RaftLog {
     let usual = RaftLog::default();
-    let snapshot_threshold = keys.count_unless_negative("raft_snapshot_threshold").unwrap_or(usual.snapshot_threshold);
+    let snapshot_threshold = keys
+        .count_unless_negative("raft_snapshot_threshold")
+        .filter(|entries| *entries > 0)
+        .unwrap_or(usual.snapshot_threshold);
     if snapshot_threshold < SNAPSHOT_ENTRIES_MIN {
         keys.invalid(format!("raft_snapshot_threshold must be at least {SNAPSHOT_ENTRIES_MIN} entries"));
     }

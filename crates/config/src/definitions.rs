@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::exec::programs;
 use crate::merged::Keys;
-use crate::{CheckSettings, Config, ServiceDefinition, WatchDefinition, config_entry};
+use crate::{CheckDefinition, CheckSettings, Config, ServiceDefinition, WatchDefinition, config_entry};
 
 /// Upper bound for `check_output_max_size`.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
@@ -41,6 +41,17 @@ fn field_of<T>(definition: &Value, problem: &str, parse: impl Fn(&Value) -> Resu
     };
     let is_named = |field: &String| problem.to_ascii_lowercase().contains(&field.to_ascii_lowercase());
     fields.keys().find(is_it).filter(|field| !is_named(field)).cloned()
+}
+
+/// Parses an entry of `checks`. As in Consul, a file may omit the name that the API requires.
+pub(crate) fn standalone_check(written: &Value) -> Result<CheckDefinition, String> {
+    let mut check = CheckDefinition::parse(written)?;
+    if check.name.is_empty() {
+        check.name.clone_from(&check.id);
+    }
+
+    check.validate_alone().map_err(|error| error.text)?;
+    Ok(check)
 }
 
 /// Parses `config_entries.bootstrap`. A new leader creates each entry only if it does not exist.

@@ -216,7 +216,8 @@ fn timing(keys: &mut Keys<'_>, pool: &str, reconnect: &str, default: Timing) -> 
             found => found.unwrap_or(default),
         }
     };
-    let reconnect_timeout = keys.duration(reconnect).unwrap_or(default.reconnect_timeout);
+    let reconnect_timeout =
+        keys.duration(reconnect).filter(|timeout| !timeout.is_zero()).unwrap_or(default.reconnect_timeout);
     if reconnect_timeout < RECONNECT_TIMEOUT_MIN {
         keys.invalid(format!("{reconnect} must be at least {} hours", RECONNECT_TIMEOUT_MIN.as_secs() / 3600));
     }

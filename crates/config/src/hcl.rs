@@ -25,8 +25,11 @@ pub fn parse(text: &str) -> Result<Value, String> {
     if text.trim_start().starts_with('{') {
         return serde_json::from_str(text).map_err(|error| error.to_string());
     }
-    let mut parser = Parser { rest: text, line: 1, depth: 0 };
-    let items = parser.items(None)?;
+
+    // In HCL, no quote or line break closes a string between `${` and its `}`. That rule comes second, because released
+    // versions accept a `${` that is never closed.
+    let items = |nests_strings| Parser { rest: text, line: 1, depth: 0, nests_strings }.items(None);
+    let items = items(false).or_else(|error| items(true).map_err(|_| error))?;
     Ok(Value::Object(items))
 }
 
@@ -34,6 +37,8 @@ struct Parser<'a> {
     rest: &'a str,
     line: usize,
     depth: usize,
+    /// Whether `${` begins an interpolation, which may hold quotes and line breaks.
+    nests_strings: bool,
 }
 
 impl Parser<'_> {
@@ -167,6 +172,11 @@ impl Parser<'_> {
         self.deeper()?;
         let mut values = Vec::new();
         while !self.take(']')? {
+            // A template leaves an extra comma for an item that it omits.
+            if self.take(',')? {
+                continue;
+            }
+
             values.push(self.value()?);
             if !self.take(',')? && !self.rest.starts_with(']') {
                 return self.wrong(", or ]");
@@ -177,31 +187,34 @@ impl Parser<'_> {
     }
 
     fn text(&mut self) -> Result<String, String> {
-        let mut text = String::new();
+        // An escape such as `\xc3` stands for one byte of a character.
+        let mut bytes = Vec::new();
+        let mut open_braces = 0_usize;
         let mut characters = self.rest.char_indices().skip(1);
+
         while let Some((at, character)) = characters.next() {
             match character {
-                '"' => {
+                '"' if open_braces == 0 => {
+                    let Ok(string) = String::from_utf8(bytes) else { return self.wrong("escapes that form UTF-8") };
                     self.advance(at + 1);
-                    return Ok(text);
+                    return Ok(string);
                 }
-                '\n' => break,
-                '\\' => match characters.next().map(|(_, escaped)| escaped) {
-                    Some('n') => text.push('\n'),
-                    Some('t') => text.push('\t'),
-                    Some('r') => text.push('\r'),
-                    Some(escaped @ ('"' | '\\' | '/')) => text.push(escaped),
-                    Some('u') => {
-                        let digits: String = characters.by_ref().take(4).map(|(_, digit)| digit).collect();
-                        let code = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
-                        let Some(code) = code else { return self.wrong("four hexadecimal digits after \\u") };
-                        text.push(code);
-                    }
-                    _ => return self.wrong("a string with \\n, \\t, \\r, \\\", \\\\ or \\u as its only escapes"),
-                },
-                other => text.push(other),
+                '\n' if open_braces == 0 => break,
+                '\\' => {
+                    let mut following = characters.by_ref().map(|(_, character)| character);
+                    let Some(escaped) = unescape(&mut following) else {
+                        return self.wrong("a string with valid escapes, such as \\n, \\\", \\\\, \\x41 or \\u00e4");
+                    };
+                    bytes.extend(escaped);
+                    continue;
+                }
+                '{' if open_braces > 0 || self.nests_strings && self.rest[..at].ends_with('$') => open_braces += 1,
+                '}' => open_braces = open_braces.saturating_sub(1),
+                _ => {}
             }
+            bytes.extend(character.encode_utf8(&mut [0; 4]).bytes());
         }
+
         self.wrong("a string closed by \" on the same line")
     }
 
@@ -228,12 +241,38 @@ impl Parser<'_> {
     }
 }
 
+/// Reads what follows a backslash, and returns the bytes that it stands for.
+fn unescape(characters: &mut impl Iterator<Item = char>) -> Option<Vec<u8>> {
+    let kind = characters.next()?;
+    let mut digits = |count: usize, radix: u32, start: u32| {
+        (0..count).try_fold(start, |code, _| Some(code * radix + characters.next()?.to_digit(radix)?))
+    };
+
+    let character = match kind {
+        'a' => '\x07',
+        'b' => '\x08',
+        'f' => '\x0c',
+        'n' => '\n',
+        'r' => '\r',
+        't' => '\t',
+        'v' => '\x0b',
+        '"' | '\\' | '/' => kind,
+        'u' => char::from_u32(digits(4, 16, 0)?)?,
+        'U' => char::from_u32(digits(8, 16, 0)?)?,
+        'x' => return Some(vec![u8::try_from(digits(2, 16, 0)?).ok()?]),
+        '0'..='7' => return Some(vec![u8::try_from(digits(2, 8, kind.to_digit(8)?)?).ok()?]),
+        _ => return None,
+    };
+
+    Some(character.to_string().into_bytes())
+}
+
 fn is_name(character: char) -> bool {
     character.is_alphanumeric() || matches!(character, '_' | '-' | '.' | '$')
 }
 
 fn number(word: &str) -> Option<Number> {
-    match word.strip_prefix("0x") {
+    match word.strip_prefix("0x").or_else(|| word.strip_prefix("0X")) {
         Some(digits) => i64::from_str_radix(digits, 16).ok().map(Number::from),
         None => word.parse::<i64>().ok().map(Number::from).or_else(|| Number::from_f64(word.parse().ok()?)),
     }

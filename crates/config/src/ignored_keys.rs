@@ -49,18 +49,22 @@ const GATEWAY_FEDERATION: &str = "set federation.through_mesh_gateways, and list
 
 const FIXED_TIMEOUTS: &str = "the HTTP timeouts are fixed, and never end a blocking query";
 
+const INTERNAL: &str = "this is an internal setting of Consul";
+
 const NOT_CACHED: &str =
     "the agent queries a server for every request and uses its cached result only when no server responds";
 
 /// All ignored keys.
 pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("$schema", "only editors use it"),
+    quiet("acl.disabled_ttl", INTERNAL),
     quiet("acl.enable_token_replication", "global tokens are always valid in every datacenter").unless("true"),
     quiet("acl.msp_disable_bootstrap", "this is a Consul Enterprise setting"),
     quiet("acl.policy_ttl", NOT_CACHED),
     quiet("acl.role_ttl", NOT_CACHED),
     quiet("acl.token_ttl", NOT_CACHED),
     quiet("acl.tokens.managed_service_provider", "this is a Consul Enterprise setting"),
+    quiet("acl_disabled_ttl", INTERNAL),
     quiet("acl_enforce_version_8", "only the current ACL rules are supported"),
     quiet("acl_ttl", NOT_CACHED),
     quiet("ae_interval", "the anti-entropy interval scales with the cluster size"),
@@ -80,6 +84,7 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("connect.test_ca_leaf_root_change_spread", "only Consul's own tests use it"),
     warn("connect.virtual_ip_cidr_v4", "virtual IPs are always in 240.0.0.0/4").unless("\"240.0.0.0/4\""),
     warn("connect.virtual_ip_cidr_v6", "virtual IPs are always IPv4"),
+    quiet("consul", INTERNAL),
     quiet("disable_anonymous_signature", "Lictor sends no usage data"),
     quiet("disable_kv_key_validation", "keys may contain any character").unless("true"),
     quiet("disable_remote_exec", "remote execution is not supported").unless("true"),
@@ -112,6 +117,8 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("revision", "build information comes from the binary; Consul's test harness sets this key"),
     quiet("rpc", "only Consul's own tests use it"),
     quiet("segment", "this is a Consul Enterprise setting"),
+    quiet("segment_limit", INTERNAL),
+    quiet("segment_name_limit", INTERNAL),
     quiet("segments", "network segments are a Consul Enterprise feature; Consul's test harness writes an empty list"),
     quiet("server_name", "server certificates are verified by datacenter name"),
     quiet(

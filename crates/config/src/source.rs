@@ -153,6 +153,21 @@ fn expand_config_dir(value: &mut Value, directory: &Path) {
     }
 }
 
+/// Turns `80.0` into `80`. Consul reads both as one number, and some generators write only the first.
+fn drop_zero_fractions(value: &mut Value) {
+    match value {
+        Value::Number(number) if number.is_f64() => {
+            // A float is displayed without an exponent, and without a fraction of zero.
+            if let Some(integer) = number.as_f64().and_then(|float| float.to_string().parse::<i64>().ok()) {
+                *value = integer.into();
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(drop_zero_fractions),
+        Value::Object(fields) => fields.values_mut().for_each(drop_zero_fractions),
+        _ => {}
+    }
+}
+
 fn unreadable(path: &Path, error: &std::io::Error) -> ConfigProblem {
     ConfigProblem::Unreadable { file: path.display().to_string(), reason: error.to_string() }
 }
@@ -165,7 +180,12 @@ fn parse(name: String, text: &str, format: Format, problems: &mut Vec<ConfigProb
         Format::Json => serde_json::from_str(text).map_err(|error| error.to_string()),
     };
     match parsed {
-        Ok(Value::Object(root)) => Some(Source { name, root }),
+        Ok(Value::Object(mut root)) => {
+            root.values_mut().for_each(drop_zero_fractions);
+            Some(Source { name, root })
+        }
+        // Generators write null for a file without settings.
+        Ok(Value::Null) => Some(Source { name, root: Map::new() }),
         Ok(_) => {
             problems.push(ConfigProblem::Syntax { file: name, reason: "the top level must be an object".into() });
             None

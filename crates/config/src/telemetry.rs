@@ -34,6 +34,17 @@ pub(crate) fn telemetry(keys: &mut Keys<'_>) -> Telemetry {
         [("telemetry.statsd_address", Dialect::Statsd), ("telemetry.dogstatsd_addr", Dialect::DogStatsd(tags))]
     {
         let Some(address) = keys.text(key) else { continue };
+        if address.starts_with("unix://") {
+            keys.warnings.push(format!("{key} has no effect: Unix sockets are not supported; use the sink's UDP port"));
+            continue;
+        }
+
+        // As in Go, an address without a host is local.
+        let address = if address.starts_with(':') && !address.starts_with("::") {
+            format!("127.0.0.1{address}")
+        } else {
+            address
+        };
         match check_address(key, &address, "127.0.0.1:8125") {
             Ok(()) => listeners.push((address, dialect)),
             Err(problem) => keys.invalid(problem),

@@ -1,5 +1,6 @@
 //! End-to-end tests of configuration loading, from files and flags to a result or errors.
 
+mod consul_inputs;
 mod field_inputs;
 mod lists;
 mod mesh_ca;
