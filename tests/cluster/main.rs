@@ -55,6 +55,7 @@ mod startup_errors;
 mod strangers;
 mod sync_error;
 mod systemd;
+mod unsynced;
 mod upgrade;
 mod wan_pool;
 mod watches;

@@ -36,6 +36,8 @@ mod start;
 mod state;
 mod thresholds;
 mod transaction;
+#[doc(hidden)]
+pub mod unsynced;
 mod warnings;
 mod webhook;
 

@@ -10,7 +10,7 @@ use lictor_agent_core::agent::{Agent, AgentIdentity, node_id};
 use lictor_agent_core::control::ControlChannel;
 use lictor_agent_core::events::Ring;
 use lictor_agent_core::listener_tls::OwnCertificate;
-use lictor_agent_core::local::{Local, LocalSettings};
+use lictor_agent_core::local::{Local, LocalSettings, unsynced};
 use lictor_agent_core::metrics::{self, AgentMetrics};
 use lictor_agent_core::serf::{KeysError, Pools};
 use lictor_agent_core::tls_reload::{FilesInForce, LOOK_INTERVAL, follow_authorities, follow_certificate};
@@ -109,6 +109,8 @@ pub struct ClientAgent {
     /// The active TLS files for RPC to the servers.
     rpc_files: Arc<FilesInForce>,
     fatal: watch::Sender<Option<String>>,
+    /// Reports the failures that the agent cannot sync.
+    reporter: Tasks,
     tasks: Tasks,
 }
 
@@ -143,6 +145,8 @@ impl ClientAgent {
             return;
         }
 
+        // A new gossip tag would announce the member as alive again.
+        self.reporter.stop(Duration::from_secs(1)).await;
         self.agent.pools.leave().await;
         let login_token = self.login_token.borrow().clone();
         if let Err(error) = self.forwarder.leave_as(&login_token, self.agent.identity.member(), None).await {
@@ -428,6 +432,11 @@ async fn start(
             tasks.spawn(entry.log_in(session, logins));
         }
     }
+
+    // It does not wait for the login, because an agent that cannot log in may still be alive by its gossip.
+    let reporter = tasks.child();
+    reporter.spawn(unsynced::report(Arc::clone(&agent), Arc::clone(&forwarder)));
+
     let client = ClientAgent {
         agent,
         doors: listeners,
@@ -436,6 +445,7 @@ async fn start(
         is_duplicate,
         rpc_files,
         fatal,
+        reporter,
         tasks: tasks.clone(),
     };
     client.reconfigure();

@@ -45,6 +45,9 @@ pub struct Extensions {
     /// `acl.ignore_unknown_tokens`.
     #[doc(hidden)]
     pub ignores_unknown_tokens: bool,
+    /// `enable_unsynced_checks`.
+    #[doc(hidden)]
+    pub unsynced_checks_enabled: bool,
 }
 
 impl Default for Extensions {
@@ -60,6 +63,7 @@ impl Default for Extensions {
             audit_log: None,
             max_services: None,
             ignores_unknown_tokens: false,
+            unsynced_checks_enabled: true,
         }
     }
 }
@@ -101,6 +105,7 @@ pub(crate) fn extensions(keys: &Keys<'_>) -> Extensions {
         audit_log: keys.text("audit_log").filter(|path| !path.is_empty()),
         max_services: keys.count("limits.max_services").filter(|services| *services > 0),
         ignores_unknown_tokens: keys.flag("acl.ignore_unknown_tokens").unwrap_or(false),
+        unsynced_checks_enabled: keys.flag("enable_unsynced_checks").unwrap_or(true),
     }
 }
 

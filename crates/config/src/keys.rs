@@ -153,6 +153,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("enable_recent_traffic", Flag),
     ("enable_script_checks", Flag),
     ("enable_syslog", Flag),
+    ("enable_unsynced_checks", Flag),
     ("enable_wan_relay", Flag),
     ("encrypt", Text),
     ("encrypt_verify_incoming", Flag),

@@ -107,6 +107,8 @@ pub struct Forwarder {
     keepalive_tasks: Tasks,
     /// Leads to the keepalive task, while one runs.
     leave_requests: Mutex<Option<tokio::sync::mpsc::Sender<leave::LeaveRequest>>>,
+    /// See [`Forwarder::set_keepalive_tag`].
+    keepalive_tag: Mutex<Option<(String, String)>>,
     /// How often users' requests may leave a server that is only slow.
     retry_budget: TokenBucket,
     own: DatacenterRoute,
@@ -163,6 +165,7 @@ impl Forwarder {
             call_timeout: Mutex::new(hold + CALL_SLACK),
             keepalive_tasks: tasks.child(),
             leave_requests: Mutex::default(),
+            keepalive_tag: Mutex::default(),
             retry_budget: retries::budget(),
             tasks,
             reconnections: watch::channel(0).0,
@@ -176,6 +179,12 @@ impl Forwarder {
             others: Others::default(),
             keepalive_lock: tokio::sync::RwLock::default(),
         })
+    }
+
+    /// Adds a tag to the member in later keepalives. A heartbeat stream does not send it.
+    #[doc(hidden)]
+    pub fn set_keepalive_tag(&self, tag: Option<(String, String)>) {
+        *self.keepalive_tag.lock() = tag;
     }
 
     /// Enables write batching. Writes to remote datacenters are never batched, because their servers accept only single

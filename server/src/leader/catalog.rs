@@ -8,7 +8,9 @@ use lictor_state::access::{Authorized, LeaderTask};
 use lictor_types::check::SERF_HEALTH;
 use lictor_types::member::READ_REPLICA_TAG;
 use lictor_types::query::{ServiceQuery, StateQuery};
-use lictor_types::{Answer, CheckStatus, Member, MemberStatus, Node, NodeName, NodeService, Query, ServiceName};
+use lictor_types::{
+    Answer, CheckStatus, HealthCheck, Member, MemberStatus, Node, NodeName, NodeService, Query, ServiceName,
+};
 
 fn run_query(store: &Store, query: Query) -> Answer {
     store.answer(&Authorized::system(LeaderTask::Reconcile, query)).answer
@@ -39,6 +41,19 @@ pub(crate) fn services_on(store: &Store, name: &NodeName, counted: &mut BTreeMap
         (name, nodes)
     };
     names.into_iter().map(with_count).collect()
+}
+
+/// The checks of a node and of its instances.
+pub(crate) fn node_checks(store: &Store, name: &NodeName) -> Vec<HealthCheck> {
+    let Answer::Checks(checks) = run_query(store, Query::HealthNode(name.clone())) else { return Vec::new() };
+    checks
+}
+
+/// The critical checks of all nodes.
+pub(crate) fn critical_checks(store: &Store) -> Vec<HealthCheck> {
+    let query = Query::HealthState(StateQuery { state: "critical".into(), node_meta: BTreeMap::new() });
+    let Answer::Checks(checks) = run_query(store, query) else { return Vec::new() };
+    checks
 }
 
 /// The status of a node's Serf health check.

@@ -9,7 +9,7 @@
 //! - Silence alone counts only where the servers could have heard; see `silence`.
 //! - Gossip applies to the member with the same node id. A different id takes over the name only after that member has
 //!   failed, and only where gossip may create nodes.
-//! - No login, keepalive or leave visits other members. Only the periodic review does, for a comparison of two times.
+//! - No login, keepalive or leave visits other members. Only the periodic passes do, for a few comparisons.
 
 mod claims;
 mod reconcile;
@@ -17,6 +17,7 @@ mod returns;
 mod roster;
 mod silence;
 mod streams;
+mod unsynced;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,6 +34,7 @@ use roster::Roster;
 use silence::Hearing;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+pub(crate) use unsynced::mark_unsynced;
 
 use crate::leader::catalog;
 

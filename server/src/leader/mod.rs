@@ -4,7 +4,7 @@
 //! - `ca`: rotates the mesh CA.
 //! - `coordinates`: writes network coordinates in batches.
 //! - `state_hash`: detects state divergence between servers.
-//! - `members`: reconciles member status into the catalog.
+//! - `members`: reconciles member status, and the failures that agents cannot sync, into the catalog.
 //! - `raft_peers`: manages the voter set.
 //! - `mass_failure`: logs services that fail on many nodes at once.
 //! - `sessions`: expires session TTLs.
@@ -130,6 +130,7 @@ impl EpochTasks<'_> {
         self.spawn(|here| async move { establish::run(&here, &founding).await });
         self.spawn(|here| async move { ca::run(&here).await });
         self.spawn(|here| async move { members::reconcile(&here).await });
+        self.spawn(|here| async move { members::mark_unsynced(&here).await });
         self.spawn(|here| async move { sessions::forget_lock_delays(&here).await });
         self.spawn(|here| async move { sessions::expire(&here).await });
         self.spawn(|here| async move { coordinates::write(&here).await });

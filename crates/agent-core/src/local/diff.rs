@@ -9,6 +9,7 @@ use lictor_types::gateway::VIRTUAL_TAG;
 use lictor_types::{CheckId, HealthCheck, Index, Node, NodeService, ServiceId};
 
 use super::state::LocalState;
+use super::unsynced::CHECK_PREFIX;
 
 /// The node check that the Kubernetes operator adds while a pod is not Ready. Only the operator removes it.
 pub const POD_READY_CHECK: &str = "kubernetes-pod-ready";
@@ -78,9 +79,13 @@ pub(super) fn difference(own: &Node, state: &LocalState, remote: &Remote) -> Dif
         !difference.unknown_services.iter().any(|id| id.as_str() == check.service_id)
             && check.service_id != CONSUL_SERVICE
     });
+    // The leader's check for a failure that is over is removed here too, because a released leader would leave it.
+    let failures = state.unsynced_failures();
+    let is_reported = |id: &CheckId| id.as_str().strip_prefix(CHECK_PREFIX).is_some_and(|rest| failures.contains(rest));
     difference.unknown_checks = unknown
         .filter_map(|check| check.check_id.clone())
         .filter(|id| ![SERF_HEALTH, POD_READY_CHECK].contains(&id.as_str()) && !state.checks.contains_key(id))
+        .filter(|id| !is_reported(id))
         .collect();
     difference
 }

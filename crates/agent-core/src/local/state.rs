@@ -9,10 +9,12 @@ use std::fmt;
 use std::time::Duration;
 
 use lictor_config::CheckDefinition;
+use lictor_config::reserved::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 use lictor_types::{CheckId, CheckStatus, Credential, HealthCheck, NodeName, NodeService, ServiceId};
 use tokio::time::Instant;
 
 use super::diff::Difference;
+use super::unsynced::digest;
 
 /// A local instance.
 pub(super) struct ServiceEntry {
@@ -35,6 +37,17 @@ pub(super) struct CheckEntry {
     pub(super) deferred_until: Option<Instant>,
     /// Since when the check has been critical. `None` until it has a result, whatever its initial status.
     pub(super) critical_since: Option<Instant>,
+    /// Whether the catalog rejected its last write. It then counts as in sync until the next comparison.
+    is_rejected: bool,
+}
+
+impl CheckEntry {
+    /// Whether it is critical for a reason, and not only until its first result.
+    fn has_failed(&self, id: &CheckId) -> bool {
+        let is_maintenance = || id.as_str() == NODE_MAINTENANCE || id.as_str().starts_with(SERVICE_MAINTENANCE);
+
+        self.check.status == CheckStatus::Critical && (self.critical_since.is_some() || is_maintenance())
+    }
 }
 
 /// A tombstone: removed locally, but not yet from the catalog.
@@ -46,11 +59,13 @@ struct Gone {
     refused: bool,
     /// The instance's checks, which the catalog removes with it.
     checks: Vec<CheckId>,
+    /// Whether this agent had the entry, which otherwise only the catalog had.
+    was_local: bool,
 }
 
 impl Gone {
     fn with(token: Credential) -> Self {
-        Self { token, ..Self::default() }
+        Self { token, was_local: true, ..Self::default() }
     }
 }
 
@@ -178,9 +193,17 @@ impl LocalState {
             check.output.clone_from(&before.check.output);
         }
         let revision = self.revision();
-        let (in_sync, deferred_until, critical_since) = (false, None, None);
-        let entry =
-            CheckEntry { check, definition, token, is_persisted, in_sync, revision, deferred_until, critical_since };
+        let entry = CheckEntry {
+            check,
+            definition,
+            token,
+            is_persisted,
+            in_sync: false,
+            revision,
+            deferred_until: None,
+            critical_since: None,
+            is_rejected: false,
+        };
         self.checks.insert(id, entry);
     }
 
@@ -334,11 +357,31 @@ impl LocalState {
         let gone = match job {
             Job::ServiceGone(id) => self.gone_services.get_mut(id),
             Job::CheckGone(id) => self.gone_checks.get_mut(id),
-            Job::Node(_) | Job::Service(..) | Job::Checks(_) => return self.mark_synced(job),
+            Job::Node(_) => return self.mark_synced(job),
+            Job::Service(_, _, checks) | Job::Checks(checks) => {
+                self.mark_synced(job);
+                for (id, _) in checks {
+                    if let Some(entry) = self.checks.get_mut(id) {
+                        entry.is_rejected = true;
+                    }
+                }
+                return;
+            }
         };
+
         if let Some(gone) = gone {
             gone.refused = true;
         }
+    }
+
+    /// The digests of the instances that have failed or were removed here, while the catalog may still serve them. A
+    /// failed node check counts as the instance with the empty ID.
+    pub(super) fn unsynced_failures(&self) -> BTreeSet<String> {
+        let unsynced = self.checks.iter().filter(|(_, entry)| !entry.in_sync || entry.is_rejected);
+        let failed = unsynced.filter(|(id, entry)| entry.has_failed(id)).map(|(_, entry)| &*entry.check.service_id);
+        let removed = self.gone_services.iter().filter(|(_, gone)| gone.was_local).map(|(id, _)| id.as_str());
+
+        failed.chain(removed).map(digest).collect()
     }
 
     /// Records that `job` was synced.
@@ -369,6 +412,7 @@ impl LocalState {
     fn mark_check_synced(&mut self, id: &CheckId, revision: u64) {
         if let Some(entry) = self.checks.get_mut(id).filter(|entry| entry.revision == revision) {
             entry.in_sync = true;
+            entry.is_rejected = false;
             entry.deferred_until = None;
         }
     }
@@ -388,6 +432,7 @@ impl LocalState {
         }
         for (id, entry) in &mut self.checks {
             entry.in_sync = !difference.checks.contains(id);
+            entry.is_rejected = false;
         }
         let unknown = difference.unknown_services.into_iter().filter(|id| !self.services.contains_key(id));
         reconcile_tombstones(&mut self.gone_services, unknown);

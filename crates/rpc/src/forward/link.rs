@@ -153,7 +153,8 @@ impl Heartbeats {
 
     async fn send_keepalive(&self) -> Result<(), RpcError> {
         let pool = &self.forwarder.pool;
-        let (credential, member) = Keepalive::clone(&self.keepalive);
+        let (credential, mut member) = Keepalive::clone(&self.keepalive);
+        member.tags.extend(self.forwarder.keepalive_tag.lock().clone());
         let request = Request::new(credential, RequestBody::Operate(Operation::Keepalive(member)));
         let _in_flight = self.forwarder.keepalive_lock.read().await;
         self.emit(Event::Sent).await;
