@@ -88,7 +88,12 @@ impl TestCluster {
 
     /// Reconciles once.
     pub(super) async fn pass(&self) -> Result<Action, Error> {
-        let Salvaged(datacenter) = serde_json::from_value(self.resource()).expect("a legal resource");
+        self.pass_with_cached(self.resource()).await
+    }
+
+    /// Reconciles once, while the watch cache has this version of the resource.
+    pub(super) async fn pass_with_cached(&self, resource: Value) -> Result<Action, Error> {
+        let Salvaged(datacenter) = serde_json::from_value(resource).expect("a legal resource");
         self.watch.lock().expect("not poisoned").apply_watcher_event(&Event::Apply(datacenter.clone()));
         reconcile(Arc::new(datacenter), self.context.clone()).await
     }

@@ -5,6 +5,7 @@
 //!
 //! `LICTOR_SEEDS` sets the number of seeds, `LICTOR_FIRST_SEED` the first one, and `LICTOR_SEED` runs one verbosely.
 
+mod attempts;
 mod events;
 mod jobs;
 mod rules;
