@@ -93,7 +93,7 @@ pub(crate) async fn run(
         () = Box::pin(address_table::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
         () = Box::pin(gateways::run(client.clone(), connector.clone(), caches.clone(), settings.clone())) => {}
         () = Box::pin(readiness::run(client.clone(), connector.clone(), caches.clone())) => {}
-        () = Box::pin(restore_watch::run(client.clone(), connector.clone(), caches.clone())) => {}
+        () = Box::pin(restore_watch::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
         () = Box::pin(node_gc::run(client.clone(), connector, caches.clone())) => {}
         () = Box::pin(pod_events::run(client.clone(), &lookup, events.clone(), caches.clone())) => {}
         () = Box::pin(service_events::run(client.clone(), &lookup, events, caches.clone())) => {}

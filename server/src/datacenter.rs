@@ -66,6 +66,7 @@ use crate::namespaces::Namespaces;
 use crate::options::ServerOptions;
 use crate::peering::Peerings;
 use crate::permissions::Permissions;
+use crate::policy_hold::Reader;
 use crate::raft::Consensus;
 use crate::raft_operations::RaftOperations;
 use crate::registrations::Registrations;
@@ -176,6 +177,9 @@ impl ServerDatacenter {
         tasks.spawn(reports::run(Arc::clone(self)));
         tasks.spawn(Arc::clone(&self.kv_listings).expire());
         tasks.spawn_to_end(crate::audit_log::run(Arc::clone(self), tasks.clone()));
+        if self.options.policy_hold.is_possible() {
+            tasks.spawn(self.options.policy_hold.clone().report(Arc::clone(&self.published)));
+        }
 
         let mut pacer = self.published.watches().pace();
         tasks.spawn(async move {
@@ -260,7 +264,7 @@ impl ServerDatacenter {
             RequestBody::Relay(writes) => Ok(Response::Relayed(self.write_each(&writes, forwarded).await)),
             RequestBody::Read(ReadRequest { query, freshness, at_least }) => {
                 self.cluster.catch_up(at_least.unwrap_or(Index(0))).await?;
-                let read = self.read_here(credential, query, freshness).await;
+                let read = self.read_here(credential, query, freshness, Reader::OtherAgent).await;
                 read.inspect_err(|error| self.audit_log.log_denial(credential, "read", error)).map(Response::Read)
             }
             RequestBody::Operate(operation) if forwarded => {
@@ -320,7 +324,7 @@ impl Datacenter for ServerDatacenter {
         query: ExtendedQuery,
         options: QueryOptions,
     ) -> Boxed<'a, InquiryResponse> {
-        Box::pin(self.inquire_here(credential, query, options))
+        Box::pin(self.inquire_here(credential, query, options, Reader::OwnAgent))
     }
 
     fn traffic<'a>(&'a self, credential: &'a Credential, call: TrafficCall) -> Boxed<'a, TrafficResponse> {

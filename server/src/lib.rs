@@ -45,6 +45,7 @@ mod operations;
 mod options;
 mod peering;
 mod permissions;
+mod policy_hold;
 mod prepared_query;
 mod quarantine;
 pub mod raft;

@@ -7,6 +7,8 @@ use lictor_config::{Config, Extensions, InitialTokens};
 use lictor_types::{ApiError, Command, Query};
 use parking_lot::RwLock;
 
+use crate::policy_hold::PolicyHold;
+
 /// Settings beside [`crate::core::CoreSettings`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServerOptions {
@@ -24,6 +26,8 @@ pub(crate) struct ServerOptions {
     pub(crate) memory_bytes: Option<u64>,
     /// Where the audit log stores how far it has written. `None` without a data directory.
     pub(crate) audit_position_file: Option<PathBuf>,
+    /// Withholds policy after a restore, if an operator manages it.
+    pub(crate) policy_hold: PolicyHold,
     /// Read at each use, because a reload replaces them.
     pub(crate) extensions: Arc<RwLock<Extensions>>,
     /// Wakes the CA's leader task when `extensions` are replaced.
@@ -46,6 +50,8 @@ impl ServerOptions {
             only_joins: config.read_replica || was_damaged || is_on_kubernetes,
             memory_bytes: None,
             audit_position_file: config.data_dir.as_ref().map(|data| data.join(crate::audit_log::POSITION_FILE)),
+            // Without a mesh there is no proxy, and the operator notices no restore.
+            policy_hold: PolicyHold::new(config.kubernetes_login_file.as_deref().filter(|_| config.mesh_enabled)),
             extensions: Arc::default(),
             reloaded: Arc::default(),
             audit_reloaded: Arc::default(),

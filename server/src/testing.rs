@@ -23,6 +23,7 @@ use crate::core::{Core, CoreDeps, CoreSettings};
 use crate::datacenter::ServerSettings;
 use crate::leader::Founding;
 use crate::login::LoginMethods;
+use crate::options::ServerOptions;
 use crate::raft::{DataDirectory, Drive, LogOptions, Settings};
 use crate::state_hash::StateHashSettings;
 
@@ -50,7 +51,7 @@ pub(crate) fn beginning() -> SystemTime {
 
 /// Starts the server and waits until it is the leader and has a mesh CA. `primary` names an unreachable datacenter.
 pub(crate) async fn start(primary: Option<&str>, seal: Arc<SealKey>, founding: Founding) -> Core {
-    start_with(Authorizer::default(), primary, seal, founding).await
+    start_with(Authorizer::default(), ServerOptions::default(), primary, seal, founding).await
 }
 
 /// Starts a server with a new seal key and no initial state.
@@ -60,11 +61,22 @@ pub(crate) async fn server() -> Core {
 
 /// Like [`server`], with the given ACL settings.
 pub(crate) async fn guarded(authorizer: Authorizer) -> Core {
-    let seal = Arc::new(SealKey::generate(&SystemRng).expect("a key"));
-    start_with(authorizer, None, seal, Founding::default()).await
+    configured(authorizer, ServerOptions::default()).await
 }
 
-async fn start_with(authorizer: Authorizer, primary: Option<&str>, seal: Arc<SealKey>, founding: Founding) -> Core {
+/// Like [`guarded`], with the given options.
+pub(crate) async fn configured(authorizer: Authorizer, options: ServerOptions) -> Core {
+    let seal = Arc::new(SealKey::generate(&SystemRng).expect("a key"));
+    start_with(authorizer, options, None, seal, Founding::default()).await
+}
+
+async fn start_with(
+    authorizer: Authorizer,
+    options: ServerOptions,
+    primary: Option<&str>,
+    seal: Arc<SealKey>,
+    founding: Founding,
+) -> Core {
     let rng = SeededRng::new(1);
     let directory = DataDirectory::open(Arc::new(MemoryFs::new()), Path::new("/data"), &rng).expect("an empty disk");
     let (name, id): (NodeName, _) = ("server-0".parse().expect("a legal name"), directory.server_id().to_string());
@@ -111,7 +123,7 @@ async fn start_with(authorizer: Authorizer, primary: Option<&str>, seal: Arc<Sea
         dial_elsewhere: Box::new(|_| None),
         trust: None,
     };
-    let core = Core::start(settings, deps).await.expect("it starts");
+    let core = Core::start_with(settings, options, deps).await.expect("it starts");
     let mut roots = core.datacenter.published.watches().register(&Query::CaRoots);
     let founded = async {
         while core.state().authority().is_none() {

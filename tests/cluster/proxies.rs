@@ -15,17 +15,17 @@ use serde_json::{Value, json};
 use crate::primary::{ROOT, UNDER_ROOT_LIMIT, start};
 
 /// The upstream application's response.
-const GREETING: &str = "hello from dc1";
+pub(crate) const GREETING: &str = "hello from dc1";
 /// The upstream listener's port, on the calling agent's address.
-const UPSTREAM: u16 = 9191;
+pub(crate) const UPSTREAM: u16 = 9191;
 /// Timeout for one call.
 const CALL_LIMIT: Duration = Duration::from_secs(15);
 
 /// `lictor connect proxy` beside an agent.
-struct Proxy(Child);
+pub(crate) struct Proxy(Child);
 
 impl Proxy {
-    fn start(agent: &Agent, instance: &str, directory: &Path) -> Self {
+    pub(crate) fn start(agent: &Agent, instance: &str, directory: &Path) -> Self {
         let log = File::create(directory.join(format!("proxy-of-{instance}.log"))).expect("a log file");
         let address = format!("-http-addr={}:8500", agent.address);
         let child = Command::new(lictor())
@@ -47,7 +47,7 @@ impl Drop for Proxy {
 }
 
 /// Starts an application that sends `GREETING` on every connection until the process exits.
-fn application() -> u16 {
+pub(crate) fn application() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("its address").port();
     std::thread::spawn(move || {
@@ -59,7 +59,7 @@ fn application() -> u16 {
     port
 }
 
-fn call(address: SocketAddr) -> std::io::Result<String> {
+pub(crate) fn call(address: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&address, CALL_LIMIT)?;
     stream.set_read_timeout(Some(CALL_LIMIT))?;
     let mut response = String::new();
@@ -68,7 +68,7 @@ fn call(address: SocketAddr) -> std::io::Result<String> {
 }
 
 /// Registers a service with a sidecar that has an alias check and listens on the agent's address.
-async fn register(agent: &Agent, name: &str, port: u16, upstreams: Value) {
+pub(crate) async fn register(agent: &Agent, name: &str, port: u16, upstreams: Value) {
     let proxy = json!({"Config": {"bind_address": agent.address}, "Upstreams": upstreams});
     let sidecar = json!({"Check": {"Name": "alias", "AliasService": name}, "Proxy": proxy});
     let service = json!({"Name": name, "Port": port, "Connect": {"SidecarService": sidecar}});

@@ -1,5 +1,7 @@
 //! `lictor snapshot`: save, restore into the same and a new cluster, corrupt files and interrupted restores.
 
+mod held_policy;
+
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;

@@ -37,7 +37,7 @@ use tokio::time::sleep;
 use tracing::Instrument;
 
 use super::ReconcileError;
-use crate::k8s::cache::Caches;
+use crate::k8s::cache::{Caches, PolicyPart};
 use crate::k8s::cluster;
 use crate::k8s::error::chain;
 use crate::k8s::events::Events;
@@ -129,6 +129,7 @@ impl Publishers {
         let stored = Stored::read(pool.servers(datacenter).await?).await?;
         *may_exist = !stored.is_empty() || self.is_needed(datacenter);
         if !*may_exist {
+            self.caches.restores.mark_synced(watched.names(), PolicyPart::Addresses);
             reconciles.succeeded();
             return Ok(());
         }

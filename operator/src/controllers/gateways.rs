@@ -40,13 +40,14 @@ use std::sync::Arc;
 
 use kube::Client;
 use lictor_runtime::{Clock, Rng, SystemClock, SystemRng};
+use tokio::sync::Notify;
 
 pub(crate) use self::inputs::service_object;
 pub(crate) use self::placement::namespace_facts;
 use self::state::Shared;
 use self::watches::Watches;
 pub(crate) use self::watches::{GATEWAY_API_GROUP, GATEWAY_API_VERSIONS};
-use crate::k8s::cache::Caches;
+use crate::k8s::cache::{Caches, PolicyPart};
 use crate::k8s::cluster::{self, GatewaySettings};
 use crate::servers::Connector;
 use crate::settings::OperatorSettings;
@@ -92,14 +93,27 @@ impl Context {
         Self { client, connector, caches, watches, shared, operator, settings, clock, random }
     }
 
+    /// Surveys one datacenter, and then publishes its routes. Never returns.
+    async fn publish(&self, watched: &Watched) {
+        let surveyed = Notify::new();
+        let publishing = async {
+            surveyed.notified().await;
+            publisher::run(self, watched).await;
+        };
+
+        tokio::join!(survey::run(self, watched, &surveyed), survey::follow_revisions(self, watched), publishing);
+    }
+
     /// Runs everything but the watches. Never returns.
     async fn reconcile(&self) {
         let of_datacenter = |watched: Watched| async move {
-            tokio::join!(
-                survey::run(self, &watched),
-                survey::follow_revisions(self, &watched),
-                publisher::run(self, &watched)
-            );
+            // Routes contain JWT providers and chains, so after a restore they are compiled again from the synced entries.
+            tokio::select! {
+                biased;
+                () = self.caches.restores.synced(watched.names(), &[PolicyPart::Entries]) => {}
+                () = Box::pin(self.publish(&watched)) => {}
+            }
+            Box::pin(self.publish(&watched)).await;
         };
         tokio::join!(
             Box::pin(inputs::run(self)),

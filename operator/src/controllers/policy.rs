@@ -138,12 +138,20 @@ async fn run_job(mut job: Box<dyn Job>, watched: &Watched, mut pool: Pool, watch
     let reconciles = Reconciles::of_datacenter(job.name(), BACKOFF, watched.names());
     loop {
         let datacenter = watched.wait_for(|it| !it.spec.paused && is_bootstrapped(it) && it.has_its_state()).await;
+        let is_listed = watches.is_listed(job.kinds());
         let snapshot = watches.snapshot();
         let pass = async {
             let servers = pool.servers(&datacenter).await?;
             job.run(&Pass { snapshot: &snapshot, datacenter: &datacenter, servers, reporter }).await
         };
-        let delay = match reconciles.run(pass).await {
+        let result = reconciles.run(pass).await;
+
+        // A pass skips each kind that a new leader has not listed yet.
+        if let Some(part) = job.synced_part().filter(|_| result.is_ok() && is_listed) {
+            watches.tenure.restores.mark_synced(watched.names(), part);
+        }
+
+        let delay = match result {
             Ok(Progress::More) => Duration::ZERO,
             Ok(Progress::Done) => job.interval(),
             Err(error) => {

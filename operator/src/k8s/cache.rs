@@ -49,7 +49,7 @@ pub(crate) use objects::CachedPod;
 pub(crate) use objects::DerivedName;
 pub use objects::{CachedNamespace, CachedService, CachedServicePort, TargetPort, datacenter_of};
 pub(crate) use on_demand::{Demand, OnDemand};
-pub(crate) use restores::Restores;
+pub(crate) use restores::{PolicyPart, Restores};
 use updates::Subscribers;
 pub(crate) use updates::Updates;
 

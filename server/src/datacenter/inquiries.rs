@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::ServerDatacenter;
 use super::reads::WATCH_DELAY;
+use crate::policy_hold::{self, Reader};
 
 /// How long a read of peerings waits for the leader's view of their streams.
 const STATUS_LIMIT: Duration = Duration::from_millis(500);
@@ -23,6 +24,7 @@ impl ServerDatacenter {
         credential: &Credential,
         query: ExtendedQuery,
         options: QueryOptions,
+        reader: Reader,
     ) -> InquiryResponse {
         // A listing that has begun is not limited, and needs no leader.
         if let ExtendedQuery::KvPage(query, cursor @ Some(_), _) = query {
@@ -45,6 +47,11 @@ impl ServerDatacenter {
         }
         Box::pin(self.cluster.barrier(options.consistency)).await?;
         self.cluster.wait_for_setup().await;
+        let admitted = if policy_hold::covers_extended(&query) {
+            self.options.policy_hold.admit_read(&self.published, &self.permissions, credential, reader)?
+        } else {
+            None
+        };
         fair_queue::take().await?;
         let read = match query {
             ExtendedQuery::KvPage(query, _, at_least) => {
@@ -54,6 +61,9 @@ impl ServerDatacenter {
             query => self.await_result(credential, &query, options).await,
         };
         let mut read = read.inspect_err(|error| self.audit_log.log_denial(credential, "read", error))?;
+        if let Some(admitted) = admitted {
+            self.options.policy_hold.confirm(&self.published, admitted)?;
+        }
         if let ExtendedAnswer::Peerings(statuses) = &mut read.answer {
             fair_queue::give_back();
             Box::pin(self.add_stream_statuses(statuses)).await;

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::ServerDatacenter;
 use super::unchanged::Baseline;
 use crate::kv_listings::{UNPAGED_BYTES_MAX, is_listing};
+use crate::policy_hold::{self, Reader};
 
 /// The minimum duration of a blocking query. It coalesces updates for clients that watch rapidly changing data.
 pub(super) const WATCH_DELAY: Duration = Duration::from_millis(10);
@@ -36,7 +37,7 @@ impl ServerDatacenter {
         {
             tracing::debug!(%error, "serving a stale read that may lack acknowledged writes");
         }
-        self.read_here(credential, query, freshness).await
+        self.read_here(credential, query, freshness, Reader::OwnAgent).await
     }
 
     pub(super) async fn read_here(
@@ -44,6 +45,7 @@ impl ServerDatacenter {
         credential: &Credential,
         query: Query,
         freshness: QueryOptions,
+        reader: Reader,
     ) -> Result<Read, ApiError> {
         self.admission.read()?;
         self.options.admit_query(&query)?;
@@ -53,16 +55,30 @@ impl ServerDatacenter {
         // Boxed, like everything that completes before the query blocks, to keep the waiting future small.
         Box::pin(self.cluster.barrier(freshness.consistency)).await?;
         self.cluster.wait_for_setup().await;
-        if let Some(block) = freshness.block.filter(|block| block.after.0 > 0) {
-            return self.read_blocking(credential, &query, freshness.consistency, block).await;
+
+        let hold = &self.options.policy_hold;
+        let admitted = if policy_hold::covers(&query) {
+            hold.admit_read(&self.published, &self.permissions, credential, reader)?
+        } else {
+            None
+        };
+
+        let read = if let Some(block) = freshness.block.filter(|block| block.after.0 > 0) {
+            self.read_blocking(credential, &query, freshness.consistency, block).await?
+        } else {
+            if grows_with_the_state(&query) {
+                fair_queue::take().await?;
+            }
+            match query {
+                Query::PreparedQueryExecute(execute) => Box::pin(self.execute(credential, execute)).await?,
+                query => self.answer_offloaded(credential, query).await?,
+            }
+        };
+
+        if let Some(admitted) = admitted {
+            hold.confirm(&self.published, admitted)?;
         }
-        if grows_with_the_state(&query) {
-            fair_queue::take().await?;
-        }
-        match query {
-            Query::PreparedQueryExecute(execute) => Box::pin(self.execute(credential, execute)).await,
-            query => self.answer_offloaded(credential, query).await,
-        }
+        Ok(read)
     }
 
     async fn read_blocking(

@@ -18,8 +18,9 @@ use super::warnings::Warning;
 use crate::controllers::kv::CHECK_INTERVAL;
 use crate::k8s::cache::nodes::CachedNode;
 use crate::k8s::cache::slices::CachedSlice;
-use crate::k8s::cache::{CachedNamespace, CachedPod, CachedService, Caches, Key, Updates};
+use crate::k8s::cache::{CachedNamespace, CachedPod, CachedService, Caches, Key, PolicyPart, Updates};
 use crate::k8s::cluster;
+use crate::k8s::names::Names;
 use crate::servers::ServerError;
 use crate::supervisor::Reconciles;
 
@@ -27,6 +28,8 @@ use crate::supervisor::Reconciles;
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Interval at which the complete table is read back and built again.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// What the table refers to. After a restore, only a write that follows their sync completes its own.
+const INPUTS: &[PolicyPart] = &[PolicyPart::Entries, PolicyPart::Egress, PolicyPart::Routes];
 
 /// The inputs and outputs of one datacenter's table.
 pub(super) struct Publisher<'a> {
@@ -72,8 +75,10 @@ impl Publisher<'_> {
         let mut changes = stored.deletions();
         let mut has_prefetch_lists = false;
         let mut budget = Budget::new(cluster::current().budgets.address_table_mib);
+        let (restores, datacenter_names) = (&self.caches.restores, &Names::new(self.datacenter));
         while is_current() {
             self.reconciles.begin();
+            let has_inputs = restores.pending(datacenter_names, INPUTS).is_empty();
             self.apply(&sources, &mut index);
             if let Some(names) = self.changed_egress_scopes(&sources) {
                 coverage.set_egress_scopes(names);
@@ -97,10 +102,14 @@ impl Publisher<'_> {
                 break;
             }
             stored.write(std::mem::take(&mut changes)).await?;
+            if has_inputs {
+                restores.mark_synced(datacenter_names, PolicyPart::Addresses);
+            }
             self.reconciles.succeeded();
             sleep(DEBOUNCE).await;
             tokio::select! {
                 () = sources.pending() => {}
+                () = restores.synced(datacenter_names, INPUTS), if !has_inputs => {}
                 () = sleep_until(check_at) => {}
             }
             if Instant::now() >= check_at {

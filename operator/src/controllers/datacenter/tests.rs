@@ -329,4 +329,5 @@ async fn config_maps_reflect_spec() {
     let login = cluster.file("dc1-login", "kubernetes-login.json");
     assert_eq!(login["audience"], "lictor://consul/dc1");
     assert_eq!(login["bindings"][0]["service_account"], "web");
+    assert_eq!(cluster.file("dc1-login", "hold-policy"), true);
 }

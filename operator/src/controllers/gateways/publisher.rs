@@ -20,6 +20,7 @@ use super::state::State;
 use super::store::Stored;
 use crate::controllers::ReconcileError;
 use crate::controllers::kv::CHECK_INTERVAL;
+use crate::k8s::cache::PolicyPart;
 use crate::k8s::error::chain;
 use crate::servers::{Failover, Pool, RequestPolicy, is_writable};
 use crate::supervisor::{Reconciles, Watched};
@@ -39,6 +40,8 @@ pub(super) struct Batch {
     pub scopes: BTreeMap<Scope, Rows>,
     /// Whether every key outside `scopes` is to be deleted.
     pub is_complete: bool,
+    /// Whether a Gateway retains its stored rows, because its key has not been read yet.
+    pub awaits_key: bool,
 }
 
 impl Batch {
@@ -98,10 +101,15 @@ async fn sync(
         }
         let Some(batch) = batch else { continue };
         reconciles.begin();
-        let is_complete = batch.is_complete;
+        let Batch { is_complete, awaits_key, .. } = batch;
         if stored.write(batch).await? || is_complete {
             // After the write, so that no sidecar is sent to a scope that does not exist yet.
             context.caches.routed_services.seed(&names.namespace, &names.name, Some(stored.routed_services()));
+        }
+
+        let restores = &context.caches.restores;
+        if !awaits_key && restores.pending(names, &[PolicyPart::Entries]).is_empty() {
+            restores.mark_synced(names, PolicyPart::Routes);
         }
         reconciles.succeeded();
     }
@@ -153,7 +161,11 @@ impl State {
             (scope, rows)
         };
         let scopes: BTreeMap<_, _> = outbox.into_iter().map(rows).collect();
-        (is_complete || !scopes.is_empty()).then_some(Batch { scopes, is_complete })
+        let awaits_key = self.gateways.values().any(|gateway| {
+            gateway.applied.is_none() && gateway.placement.as_ref().is_some_and(|placement| placement.datacenter == id)
+        });
+
+        (is_complete || !scopes.is_empty()).then_some(Batch { scopes, is_complete, awaits_key })
     }
 
     fn rows(&self, id: &str, scope: &Scope, pending: Option<BTreeMap<String, RowChange>>) -> Rows {

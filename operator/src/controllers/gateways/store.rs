@@ -100,7 +100,7 @@ impl<'a> Stored<'a> {
 
     /// Writes what differs, and returns whether a scope has gained or lost its header. After an error, what is stored
     /// is unknown and must be read again.
-    pub(super) async fn write(&mut self, Batch { scopes, is_complete }: Batch) -> Result<bool, ServerError> {
+    pub(super) async fn write(&mut self, Batch { scopes, is_complete, .. }: Batch) -> Result<bool, ServerError> {
         let mut writes = Vec::new();
         if is_complete {
             let is_unowned = |key: &&String| Scope::of_key(key).is_none_or(|(scope, _)| !scopes.contains_key(&scope));

@@ -17,6 +17,7 @@ use lictor_types::route_table::FOLLOWS_ROUTES_META;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::state::State;
@@ -93,8 +94,8 @@ pub(super) struct PodReports {
 /// By mesh name in lower case.
 pub(super) type Reports = BTreeMap<String, PodReports>;
 
-/// Surveys one datacenter. Never returns.
-pub(super) async fn run(context: &Context, watched: &Watched) {
+/// Surveys one datacenter, and notifies `surveyed` of each result. Never returns.
+pub(super) async fn run(context: &Context, watched: &Watched, surveyed: &Notify) {
     let reconciles = Reconciles::of_datacenter("gateway survey", BACKOFF, watched.names());
     let mut pool = Pool::new(context.client.clone(), context.connector.clone(), RequestPolicy::DEFAULT);
     let (id, mut supported_until) = (watched.names().full_name(), None);
@@ -111,6 +112,7 @@ pub(super) async fn run(context: &Context, watched: &Watched) {
                 survey.read(servers, has_gateways, has_routed_services).await?;
             }
             context.shared.update(|state| state.set_survey(&id, survey));
+            surveyed.notify_one();
             Ok::<_, ReconcileError>(())
         };
         let is_success = reconciles.run(surveying).await.is_ok();

@@ -32,7 +32,7 @@ use super::snapshot::full_name;
 use super::status::{Outcome, stored_in};
 use super::workloads::Workloads;
 use crate::controllers::{ReconcileError, kv};
-use crate::k8s::cache::{Caches, Demand};
+use crate::k8s::cache::{Caches, Demand, PolicyPart};
 use crate::servers::{ServerError, Servers};
 
 const KINDS: &[Kind] = &[Kind::EgressPolicy];
@@ -64,6 +64,10 @@ impl Job for EgressPolicies {
 
     fn interval(&self) -> Duration {
         kv::CHECK_INTERVAL
+    }
+
+    fn synced_part(&self) -> Option<PolicyPart> {
+        Some(PolicyPart::Egress)
     }
 
     fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>> {

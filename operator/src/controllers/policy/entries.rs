@@ -36,7 +36,7 @@ use super::stored::{self, Stored};
 use super::wildcards;
 use super::workloads::{WorkloadChanges, Workloads};
 use crate::controllers::ReconcileError;
-use crate::k8s::cache::{CachedService, Caches, Demand};
+use crate::k8s::cache::{CachedService, Caches, Demand, PolicyPart};
 use crate::servers::{Request, ServerError, User, decode};
 
 /// Maximum writes per pass, so that a backlog delays no deletion.
@@ -60,6 +60,8 @@ pub(super) struct Entries {
     follows_workloads: bool,
     /// Held while `Enforced` depends on the pods behind Services.
     slices: Option<Demand>,
+    /// Whether the last pass has left nothing that another one could achieve.
+    is_synced: bool,
 }
 
 /// The entries as last read. Hashes of their JSON spare parsing those that did not change.
@@ -77,6 +79,8 @@ struct Attempts {
     count: u64,
     writes: BTreeMap<(Kind, String), Attempt>,
     deletes: BTreeMap<(Kind, String), Problem>,
+    /// Whether an entry changed between the last pass's read and its deletion.
+    has_outdated_delete: bool,
 }
 
 struct Attempt {
@@ -85,6 +89,11 @@ struct Attempt {
     entry: u64,
     /// When this entry was first attempted.
     since: Instant,
+    /// Whether the servers accepted the entry the last time.
+    is_accepted: bool,
+    /// Whether another attempt would change nothing: the servers refuse the entry and what it guards is closed, or
+    /// another writer undoes it.
+    is_final: bool,
 }
 
 impl Job for Entries {
@@ -105,6 +114,10 @@ impl Job for Entries {
         Duration::from_secs(3)
     }
 
+    fn synced_part(&self) -> Option<PolicyPart> {
+        self.is_synced.then_some(PolicyPart::Entries)
+    }
+
     fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>> {
         Box::pin(self.sync(pass))
     }
@@ -123,11 +136,13 @@ impl Entries {
             is_resumed: false,
             follows_workloads: false,
             slices: None,
+            is_synced: false,
         }
     }
 
     async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
         let Pass { snapshot, datacenter, reporter, .. } = *pass;
+        self.is_synced = false;
         if snapshot.prunes_ports {
             let regarding = kube::Resource::object_ref(datacenter, &());
             reporter.events.warning(&regarding, outdated_crd::REASON, outdated_crd::DROPS_PORTS).await;
@@ -173,6 +188,7 @@ impl Entries {
 
         let is_deleted = self.attempts.delete(pass, &mut plan).await?;
         let (mut outcomes, has_more) = self.attempts.write(pass, &mut plan).await?;
+        self.is_synced = !is_deleted && !has_more && self.attempts.are_final();
         outcomes.extend(plan.settled.into_iter().map(|(resource, synced)| Outcome::new(resource, synced)));
         let needs_slices = snapshot.resources_of(datacenter, ENTRY_KINDS).any(|resource| needs_mesh(resource));
         self.slices = needs_slices.then(|| self.slices.take().unwrap_or_else(|| self.caches.slices.demand()));
@@ -325,6 +341,7 @@ impl Attempts {
     /// Carries out the deletions, and returns whether any succeeded.
     async fn delete(&mut self, pass: &Pass<'_>, plan: &mut Plan<'_>) -> Result<bool, ReconcileError> {
         let mut is_deleted = false;
+        self.has_outdated_delete = false;
         let before = std::mem::take(&mut self.deletes);
         for Delete { kind, target, stored, owner, owner_state } in &plan.deletes {
             let key = (*kind, (*target).to_owned());
@@ -350,7 +367,7 @@ impl Attempts {
             let user = pass.user_of_deletion(*kind, owner).await;
             let cas = stored.modify_index.to_string();
             match split_rejection(pass.servers.delete(&path, &user.query(&[("cas", &cas)])).await)? {
-                Ok(false) => {}
+                Ok(false) => self.has_outdated_delete = true,
                 Ok(true) => {
                     tracing::info!(kind = entry_kind, name = stored.name, owner, "deleted config entry");
                     is_deleted = true;
@@ -419,11 +436,17 @@ impl Attempts {
         let key = (write.kind, write.target.to_owned());
         let is_new = !self.has_tried(write);
         let since = self.writes.get(&key).filter(|_| !is_new).map_or_else(Instant::now, |earlier| earlier.since);
+        let was_accepted = !is_new && self.writes.get(&key).is_some_and(|earlier| earlier.is_accepted);
         self.count += 1;
-        self.writes.insert(key, Attempt { number: self.count, entry: hash(&write.entry), since });
+        let attempt =
+            Attempt { number: self.count, entry: hash(&write.entry), since, is_accepted: false, is_final: false };
+        self.writes.insert(key.clone(), attempt);
 
         let mut own = put(pass, write, &write.entry, user).await?;
         let mut last = own.clone();
+        // An entry that is newly accepted may be what a refused one depends on.
+        let is_accepted = own == Some(Ok(()));
+        let mut is_final = is_accepted && was_accepted;
         if let Some(Err(problem)) = &mut own {
             let closing =
                 write.closing.as_ref().filter(|(_, is_stored)| *is_stored || since.elapsed() >= CLOSING_DELAY);
@@ -439,6 +462,11 @@ impl Attempts {
             if let Some((closing, _)) = closing.filter(|_| is_closed) {
                 *problem = closing.explain(problem.clone());
             }
+            is_final = last.is_some() && closing.is_some() == write.closing.is_some();
+        }
+        if let Some(attempt) = self.writes.get_mut(&key) {
+            attempt.is_accepted = is_accepted;
+            attempt.is_final = is_final;
         }
 
         match (&write.origin, own) {
@@ -452,6 +480,11 @@ impl Attempts {
             _ => {}
         }
         Ok(last)
+    }
+
+    /// Whether the planned writes and deletions have achieved all that they can.
+    fn are_final(&self) -> bool {
+        !self.has_outdated_delete && self.writes.values().all(|attempt| attempt.is_final)
     }
 
     fn has_tried(&self, write: &Write<'_>) -> bool {

@@ -12,6 +12,7 @@ use super::resource::{self, Problem, Reason, Resource, split_id};
 use super::snapshot::{OwnerState, Snapshot};
 use super::status::Reporter;
 use crate::controllers::ReconcileError;
+use crate::k8s::cache::PolicyPart;
 use crate::servers::{ServerError, Servers, User};
 
 /// A task that repeats for each datacenter.
@@ -34,6 +35,11 @@ pub(crate) trait Job: Send {
 
     /// The time between passes while nothing changes in Kubernetes.
     fn interval(&self) -> Duration;
+
+    /// What the last successful pass has synced completely, if proxies wait for it after a restore.
+    fn synced_part(&self) -> Option<PolicyPart> {
+        None
+    }
 
     fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>>;
 }

@@ -65,6 +65,14 @@ impl Watches {
         intentions.is_some_and(|crd| crd.is_ours && crd.revision < REVISION_WITH_PORTS)
     }
 
+    /// Whether each of `kinds` is listed, or known to have no CRD.
+    pub(super) fn is_listed(&self, kinds: &[Kind]) -> bool {
+        let is_defined =
+            |kind: &Kind| self.definitions.get("", &kind.definition_name()).is_some_and(|crd| !crd.is_terminating);
+
+        self.definitions.is_listed() && kinds.iter().all(|kind| !is_defined(kind) || self.resources[kind].is_listed())
+    }
+
     pub(crate) fn snapshot(&self) -> Snapshot {
         let listed = |(kind, cache): (&Kind, &Cache<Resource>)| {
             let is_ours = self.definitions.get("", &kind.definition_name()).filter(|it| !it.is_terminating)?.is_ours;

@@ -15,14 +15,15 @@ use lictor_rpc::stream::Topic;
 use lictor_state::Store;
 use lictor_state::access::Audience;
 use lictor_state::watches::Watch;
-use lictor_types::Index;
+use lictor_types::{Index, Query};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Subscriber;
 use super::topics::{self, Access, Priority, Versions};
 use crate::datacenter::ServerDatacenter;
+use crate::policy_hold::{self, Held};
 
 /// The time between two evaluations of a changing topic is the minimum, plus a little for each subscriber.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -56,6 +57,8 @@ pub(super) enum Readers {
 
 /// A stream's id, and that of one of its subscriptions.
 type SubscriptionId = (u64, u32);
+/// The subscriptions to mark after an evaluation.
+type Marked = Vec<(Arc<Subscriber>, u32)>;
 
 /// One topic for one set of readers.
 pub(super) struct Feed {
@@ -84,6 +87,14 @@ pub(super) struct Value {
     /// The indexes of the state before and after the evaluation.
     not_before: Index,
     pub(super) not_after: Index,
+}
+
+/// What makes a feed due again.
+enum Trigger {
+    /// A change of what its value depends on.
+    Change(Watch),
+    /// The possible end of the policy hold.
+    Release(Watch),
 }
 
 /// All feeds of a server.
@@ -164,14 +175,14 @@ impl Feeds {
                 rested = Instant::now() + interval(&feed.access, subscribers);
             }
             let evaluated = offload::run(priority == Priority::Expensive, || feed.evaluate(datacenter)).await;
-            // An overloaded server has waited for seconds already. Without a watch, the feed is due again at once.
-            let (watch, marked) = evaluated.map_or((None, Vec::new()), |(watch, marked)| (Some(watch), marked));
+            // An overloaded server has waited for seconds already. Without a trigger, the feed is due again at once.
+            let (trigger, marked) = evaluated.map_or((None, Vec::new()), |(trigger, marked)| (Some(trigger), marked));
             for (subscriber, id) in marked {
                 subscriber.mark(priority, id);
                 work.add(1).await;
             }
             work.add(EVALUATION_UNITS).await;
-            waiting.push(until_due(feed, watch, rested));
+            waiting.push(until_due(feed, trigger, rested));
         }
     }
 }
@@ -189,16 +200,34 @@ impl Feed {
         None
     }
 
-    /// Updates the value. Returns a watch for the next change, and the subscriptions to mark.
-    fn evaluate(&self, datacenter: &ServerDatacenter) -> (Watch, Vec<(Arc<Subscriber>, u32)>) {
+    /// Updates the value, unless policy is held. Returns the next trigger, and the subscriptions to mark.
+    fn evaluate(&self, datacenter: &ServerDatacenter) -> (Trigger, Marked) {
+        match self.update(datacenter) {
+            Ok((watch, marked)) => (Trigger::Change(watch), marked),
+            // A release just before this watch is noticed at the next check.
+            Err(Held { .. }) => {
+                let release = datacenter.published.watch(&Query::KvGet(policy_hold::SYNCED_KEY.to_owned()));
+                (Trigger::Release(release), Vec::new())
+            }
+        }
+    }
+
+    fn update(&self, datacenter: &ServerDatacenter) -> Result<(Watch, Marked), Held> {
+        let (published, hold) = (&datacenter.published, &datacenter.options.policy_hold);
+        let is_guarded = hold.is_possible() && self.access.is_policy();
+        let admitted = is_guarded.then(|| hold.admit(published)).transpose()?;
+
         datacenter.server_metrics.queries.increment();
-        let published = &datacenter.published;
         let mut watch = published.watches().empty();
         let not_before = published.look(Store::index);
         // Only this feed's lane writes the value, so the lock need not be held while encoding.
         let before = self.state.lock().value.as_ref().map(|value| value.history.clone());
         let history = topics::evaluate(published, (&self.topic, &self.access), before.as_ref(), &mut watch);
         let not_after = published.look(Store::index);
+        if let Some(admitted) = admitted {
+            hold.confirm(published, admitted)?;
+        }
+
         let has_changed = before.is_none_or(|before| before.version() != history.version());
         let mut state = self.state.lock();
         state.value = Some(Value { history, not_before, not_after });
@@ -209,15 +238,20 @@ impl Feed {
         } else {
             waiting.iter().filter_map(|it| state.subscribers.get_key_value(it)).map(mark).collect()
         };
-        (watch, marked)
+        Ok((watch, marked))
     }
 }
 
 /// Completes when the feed is interrupted, or has changed and `rested` has passed. Returns whether it has changed.
-async fn until_due(feed: Arc<Feed>, watch: Option<Watch>, rested: Instant) -> (Arc<Feed>, Instant, bool) {
-    let Some(mut watch) = watch else { return (feed, rested, false) };
+async fn until_due(feed: Arc<Feed>, trigger: Option<Trigger>, rested: Instant) -> (Arc<Feed>, Instant, bool) {
+    let Some(mut trigger) = trigger else { return (feed, rested, false) };
     let changed = async {
-        watch.changed().await;
+        match &mut trigger {
+            Trigger::Change(watch) => watch.changed().await,
+            Trigger::Release(watch) => {
+                let _either = timeout(policy_hold::CHECK_INTERVAL, watch.changed()).await;
+            }
+        }
         if Instant::now() < rested {
             sleep_until(rested).await;
         }

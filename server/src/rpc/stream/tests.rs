@@ -1,6 +1,7 @@
 //! Tests sessions and feeds against a single server, without a connection.
 
 mod addresses;
+mod held_policy;
 mod routes;
 
 use futures_util::{StreamExt, stream};

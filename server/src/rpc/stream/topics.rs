@@ -29,6 +29,14 @@ impl Access {
         }
     }
 
+    /// Whether the topic waits for the operator after a restore.
+    pub(super) fn is_policy(&self) -> bool {
+        match self {
+            Self::Query(query) => crate::policy_hold::covers(query.get()),
+            Self::Scope(_) => true,
+        }
+    }
+
     /// The subscribers that share this one's value, if any do.
     pub(super) fn audience(&self) -> Option<Audience> {
         match self {

@@ -165,3 +165,30 @@ async fn new_leader_publishes_no_plain_endpoint_for_a_pod_that_exited_before_its
     assert_eq!(ports[0].groups[0].ready, [IpAddr::from([10, 1, 0, 2])]);
     assert_eq!((row("10.1.0.1"), row("10.1.0.2")), (None, Some(Row::PlainPod)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn restored_table_counts_as_synced_once_its_header_lists_the_synced_egress_policies() {
+    use crate::k8s::cache::PolicyPart;
+
+    let (kv, caches, datacenter) = (Arc::new(Kv::default()), Caches::default(), datacenter(&FakeApi::default(), "dc1"));
+    let names = crate::k8s::names::Names::new(&datacenter);
+    let (reconciles, warnings) = (Reconciles::of_datacenter("restored", BACKOFF, &names), watch::Sender::default());
+    let servers = Servers::new(FakeServers::connector(kv.clone()), names.clone(), Credentials::default(), 1, REQUESTS);
+    let (caches, datacenter, ranges) = (&caches, &datacenter, &ranges());
+    let publisher =
+        Publisher { caches, datacenter, ranges, complete_rows_max: 8, reconciles: &reconciles, warnings: &warnings };
+    let mut running = Box::pin(async { publisher.sync(Stored::read(&servers).await.unwrap(), || true).await });
+    let pending = || caches.restores.pending(&names, &PolicyPart::ALL);
+
+    caches.restores.notify(&names);
+    caches.restores.mark_synced(&names, PolicyPart::Entries);
+    caches.restores.mark_synced(&names, PolicyPart::Routes);
+    run_for(Duration::from_secs(1), &mut running).await;
+    assert_eq!(pending(), [PolicyPart::Egress, PolicyPart::Addresses]);
+
+    caches.egress_scopes.seed("consul", "dc1", Some(vec!["shop".to_owned()]));
+    caches.restores.mark_synced(&names, PolicyPart::Egress);
+    run_for(Duration::from_millis(500), &mut running).await;
+    assert_eq!(pending(), []);
+    assert!(String::from_utf8_lossy(&kv.value(HEADER_KEY).unwrap()).contains("shop"));
+}

@@ -25,6 +25,9 @@ pub(super) const SEAL_DIRECTORY: &str = "/etc/lictor/seal";
 pub(super) const DATA_DIRECTORY: &str = "/var/lib/lictor";
 
 const LOGIN_FILE: &str = "kubernetes-login.json";
+/// Has the servers hold policy after a restore, until this operator has synced. It is a file of its own, because earlier
+/// servers reject an unknown key, and a change of their configuration would restart them.
+const HOLD_POLICY_FILE: &str = "hold-policy";
 /// Where the kubelet mounts the ServiceAccount's token.
 const ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
@@ -159,7 +162,10 @@ pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
     for feature in features::required(datacenter) {
         content[feature.key] = json!(true);
     }
-    config_map(datacenter, names.login(), LOGIN_FILE, &content)
+
+    let mut config_map = config_map(datacenter, names.login(), LOGIN_FILE, &content);
+    config_map.data.get_or_insert_default().insert(HOLD_POLICY_FILE.to_owned(), "true\n".to_owned());
+    config_map
 }
 
 fn config_map(datacenter: &ConsulDatacenter, name: String, file: &str, content: &Value) -> ConfigMap {

@@ -274,3 +274,29 @@ async fn password_file_is_sealed_once_and_follows_its_secret() {
     cluster.run(5 * SECOND).await;
     assert_eq!(cluster.take_written(), [""; 0]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn restored_routes_count_as_synced_only_after_the_config_entries() {
+    use crate::k8s::cache::PolicyPart;
+    use crate::k8s::cluster::{self, GatewaySettings};
+
+    let gateways = Some(GatewaySettings { allows_external_ips: true, namespaces: Vec::new() });
+    cluster::OF_TEST.set(Some(Box::leak(Box::new(cluster::Cluster { gateways, ..cluster::Cluster::default() }))));
+    let mut cluster = Cluster::with_gateway().await;
+    let (restores, names) =
+        (cluster.context.caches.restores.clone(), crate::k8s::names::Names::new(&cluster.datacenter));
+    let is_pending = || !restores.pending(&names, &[PolicyPart::Routes]).is_empty();
+
+    cluster.notify_restore();
+    cluster.run(5 * SECOND).await;
+    assert!(is_pending());
+
+    cluster.servers().is_down = true;
+    restores.mark_synced(&names, PolicyPart::Entries);
+    cluster.run(SECOND).await;
+    assert!(is_pending());
+
+    cluster.servers().is_down = false;
+    cluster.run(5 * SECOND).await;
+    assert!(!is_pending());
+}

@@ -7,6 +7,7 @@ use lictor_crds::policy::Kind::{self, ServiceDefaults, ServiceIntentions, Servic
 use serde_json::json;
 
 use super::{ALLOW_GET, ALLOW_WEB, API, DENY_WEB, ROUTES, STORED, job};
+use crate::controllers::policy::pass::Job;
 use crate::controllers::policy::resource::{DATACENTER, MIGRATE_ENTRY, Problem, Reason};
 use crate::controllers::policy::status::Outcome;
 use crate::controllers::policy::testing::{Cluster, definition_path, path, yaml};
@@ -329,4 +330,30 @@ async fn restriction_that_kubernetes_prunes_stays_until_the_spec_is_edited() {
             assert_eq!(cluster.condition(kind, "shop/api", "NeedsLictorCrd"), "");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_entries_count_as_synced_only_when_none_allows_more_than_its_resource() {
+    let cluster = synced().await;
+    let mut job = job();
+    let mut is_synced_by_pass = async || {
+        cluster.pass(&mut job, &cluster.snapshot()).await.unwrap();
+        job.synced_part().is_some()
+    };
+    assert!(is_synced_by_pass().await);
+
+    cluster.apply(ServiceIntentions, "shop/api", DENY_WEB);
+    assert_eq!([is_synced_by_pass().await, is_synced_by_pass().await], [false, true]);
+
+    // The servers refuse permissions for TCP, so the stored allowance stays until the service is closed.
+    cluster.apply(ServiceIntentions, "shop/api", ALLOW_WEB);
+    cluster.settle(&mut super::job()).await;
+    cluster.apply(ServiceIntentions, "shop/api", ALLOW_GET);
+    assert_eq!([is_synced_by_pass().await, is_synced_by_pass().await], [false, false]);
+    assert_eq!(action(&cluster), "allow");
+
+    tokio::time::advance(std::time::Duration::from_secs(5)).await;
+    is_synced_by_pass().await;
+    assert!(is_synced_by_pass().await, "a refused resource does not prolong the hold");
+    assert_ne!(action(&cluster), "allow");
 }
