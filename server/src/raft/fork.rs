@@ -91,8 +91,13 @@ impl Forks {
         if compared.accepted.is_some_and(|accepted| accepted.vote.leader_id > leader.vote.leader_id) {
             return Err(Rejection::Superseded);
         }
-        if let Some(entry) = own.last_final.filter(|entry| theirs.lacks(*entry, &ours())) {
-            return Err(compared.reject(leader, entry));
+
+        // Only an entry that this log has shows a fork under equal IDs, and the final one may not have arrived.
+        let ours = ours();
+        for entry in [own.committed, own.last_final].into_iter().flatten() {
+            if theirs.lacks(entry, &ours) {
+                return Err(compared.reject(leader, entry));
+            }
         }
 
         compared.accepted = Some(leader);
@@ -124,6 +129,11 @@ impl Compared {
     fn reject(&mut self, leader: Leadership, committed: LogId) -> Rejection {
         tracing::error!(leader = %leader.vote, %committed, "rejected a Raft leader: {REJECTION}");
         self.rejected = Some(leader);
+
+        // Raft may never get this leader's vote, and the true leader would then stay superseded.
+        if self.accepted == Some(leader) {
+            self.accepted = None;
+        }
         Rejection::Forked
     }
 }
@@ -154,6 +164,29 @@ mod tests {
 
     use super::*;
     use crate::raft::ServerId;
+    use crate::raft::types::{Entry, Payload};
+
+    /// The history of the copy starts too late to show its fork, and its first request fails before Raft has its vote.
+    #[test]
+    fn rejected_leader_does_not_supersede_the_true_one() {
+        let leader = |term| Leadership { vote: Vote::new_committed(term, ServerId([1; 16])), run: Some(term) };
+        let history = |leader: Leadership, index| {
+            let mut history = History::default();
+            history.append(&Entry { log_id: LogId::new(leader.vote.leader_id, index), payload: Payload::Blank });
+            history
+        };
+        let (original, copy) = (leader(5), leader(9));
+        let committed = LogId::new(original.vote.leader_id, 100);
+        let own = Position { vote: original.vote, committed: Some(committed), last_final: Some(committed) };
+        let ours = || history(original, 100);
+
+        let forks = Forks::default();
+        forks.check_history(copy, Some(&history(copy, 200)), own, ours).unwrap();
+        forks.0.lock().reject(copy, committed);
+
+        forks.check_history(original, Some(&ours()), own, ours).unwrap();
+        forks.check_history(copy, Some(&history(copy, 200)), own, ours).unwrap_err();
+    }
 
     #[test]
     fn entry_is_out_of_order_if_its_index_and_its_term_point_in_opposite_directions() {

@@ -93,7 +93,7 @@ impl Lineage {
     }
 
     /// The commit mark, or the end of an installed snapshot if that is later.
-    fn committed(&self) -> io::Result<Option<LogId>> {
+    pub(super) fn committed(&self) -> io::Result<Option<LogId>> {
         let committed = self.log.committed().map(|body| codec::decode_position(&body)).transpose()?;
         let purged = self.log.purged().map(|body| codec::decode_position(&body)).transpose()?;
         Ok(committed.max(purged))

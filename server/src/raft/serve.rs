@@ -190,13 +190,15 @@ impl Service {
 
     /// Reads the log's marks too, because the metrics are empty for a moment after the start.
     fn position(&self) -> std::io::Result<Position> {
-        // The entry comes first: with an older vote, a deposed leader would be held to its successor's entries.
+        // The entries come first: with an older vote, a deposed leader would be held to its successor's entries.
+        let committed = self.links.lineage.committed()?;
         let marked = self.links.lineage.last_final()?;
         let stored = self.log.vote().map(|body| codec::decode_vote(&body)).transpose()?;
         let metrics = self.metrics.borrow_watched();
 
         let vote = stored.filter(|stored| *stored > metrics.vote).unwrap_or(metrics.vote);
-        Ok(Position { vote, committed: metrics.local_committed, last_final: marked.max(metrics.local_committed) })
+        let committed = committed.max(metrics.local_committed);
+        Ok(Position { vote, committed, last_final: marked.max(committed) })
     }
 
     /// Rejects a leader whose history shows a fork.

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::harness::{Network, Node, WAIT_TIMEOUT, members, settings, with_compaction};
 use crate::raft::Settings;
+use crate::raft::types::LogId;
 
 const VOTER: u64 = 1;
 const LEARNER: u64 = 2;
@@ -125,6 +126,31 @@ async fn old_copy_whose_entries_have_the_ids_of_the_original_is_rejected() {
         copy.kill().await;
         learner.kill().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_copy_is_rejected_by_a_learner_that_has_a_final_mark_without_its_entry() {
+    let (network, voter, learner) = voter_and_learner(settings()).await;
+    voter.kill().await;
+    let copy = back_up(&voter);
+    let voter = voter.restart().await;
+    write(&voter, "acknowledged", 50).await;
+    learner.catch_up(&voter).await;
+    voter.kill().await;
+
+    // The learner stops after it has written the mark of the next entry.
+    let last = learner.consensus.inner.applied.borrow().unwrap();
+    learner.consensus.inner.links.lineage.mark_final(LogId::new(last.leader_id, last.index + 1)).unwrap();
+    sleep(Duration::from_secs(1)).await;
+    learner.fs.crash(Crash::KeepUnsynced);
+    let learner = restart(learner).await;
+    assert!(learner.consensus.inner.links.lineage.last_final().unwrap() > Some(last));
+
+    let _copy = start_copy(&network, copy, settings(), 100, &learner).await;
+    let before = (learner.held().len(), learner.consensus.status().last_log);
+    network.heal();
+    sleep(REPLICATION_TIME).await;
+    assert_eq!((learner.held().len(), learner.consensus.status().last_log), before);
 }
 
 #[tokio::test(start_paused = true)]
