@@ -4,6 +4,9 @@
 //! On startup it needs only their votes, and commits its entire log. Entries that only lost servers had are lost.
 //! Acknowledged writes were on a quorum, so the operator should compare all remaining servers when choosing the
 //! survivor.
+//!
+//! Several survivors may each get the same membership. Their new entries then rank as their logs did before, so that
+//! the election still prefers the newest log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,8 +121,17 @@ impl Survivor {
         if !voters.contains_key(&self.holding.id) && !learners.contains_key(&self.holding.id) {
             return Err(RecoverError::Members(format!("{}, whose log this is, is not among them", self.holding.id)));
         }
-        let term = self.holding.vote_term.max(self.holding.last.0) + 1;
-        let leader = LeaderId { term, node_id: self.holding.id };
+
+        let own = self.holding.id;
+        let vote_after = |term: u64| LeaderId { term: self.holding.vote_term.max(term) + 1, node_id: own };
+        let (leader, candidate) = if voters.keys().all(|voter| *voter == own) {
+            let leader = vote_after(self.holding.last.0);
+            (leader, leader)
+        } else {
+            let leader = ranked_successor(self.last, own);
+            (leader, vote_after(leader.term))
+        };
+
         let config = vec![voters.keys().copied().collect()];
         let nodes: BTreeMap<ServerId, Server> = voters.into_iter().chain(learners).collect();
         let membership =
@@ -131,7 +143,7 @@ impl Survivor {
             entries.push(Entry { log_id: at(2), payload: Payload::Normal(Proposals(joined)) });
         }
         let entries = entries.iter().map(|entry| (entry.log_id.index(), codec::encode_entry(entry))).collect();
-        let vote = Vote { leader_id: leader, committed: true };
+        let vote = Vote { leader_id: candidate, committed: true };
         self.log.save_vote(codec::encode_vote(&vote), Box::new(|_| {}))?;
         // The new membership may elect a leader that lacks an entry which was final, but not known to be committed.
         if let Some(mark) = self.log.committed()
@@ -160,6 +172,19 @@ impl Survivor {
         }
         Ok(())
     }
+}
+
+/// The leader ID for the entries that a recovery appends after `last`.
+///
+/// An election compares logs by the leader ID of their last entries first. With the survivor's own ID in it, a stale log
+/// could win, and a survivor that has committed more would reject that leader. So this ID is ordered as `last` is, and
+/// only its end distinguishes survivors with equal logs.
+fn ranked_successor(last: LogId, own: ServerId) -> LeaderId<u64, ServerId> {
+    let mut id = own.0;
+    id[..4].copy_from_slice(&last.leader_id.node_id.0[..4]);
+    id[4..10].copy_from_slice(&last.index().to_be_bytes()[2..]);
+
+    LeaderId { term: last.leader_id.term + 1, node_id: ServerId(id) }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ pub(super) mod crash_points;
 mod golden;
 mod harness;
 mod old_copies;
+mod recoveries;
 mod regressions;
 mod slow_links;
 mod snapshots;
