@@ -151,6 +151,36 @@ async fn instance_of_an_agent_without_a_token_passes_only_while_its_check_does()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_that_fails_only_for_want_of_a_token_leaves_its_instance_in_service() {
+    let (a, b) = (free_address(), free_address());
+    let (first, _second) = (application(a), application(b));
+    let machines = Machines::start(a, b).await;
+    let agent = format!("{}:8500", machines.client.address);
+
+    // A sidecar has such an alias of its instance.
+    for (id, check) in [("ttl", json!({"TTL": "4s"})), ("via", json!({"AliasService": "ttl"}))] {
+        let instance = json!({"Name": "web", "ID": id, "Check": check}).to_string();
+        let response = http::send(&agent, SECRET, "PUT /v1/agent/service/register", &instance).await;
+        assert_eq!(response.expect("a response").status, 200);
+    }
+    let renewals = tokio::spawn(async move {
+        loop {
+            let _ = http::send(&agent, SECRET, "PUT /v1/agent/check/pass/service:ttl", "").await;
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        }
+    });
+    machines.serve(&["a", "b", "ttl", "via"]).await;
+
+    machines.delete_token().await;
+    first.abort();
+    machines.serve(&["b", "ttl", "via"]).await;
+    machines.go_on_serving(&["b", "ttl", "via"]).await;
+
+    renewals.abort();
+    machines.serve(&["b"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn instance_of_an_agent_that_only_gossips_passes_only_while_its_check_does() {
     let (a, b) = (free_address(), free_address());
     let (first, _second) = (application(a), application(b));

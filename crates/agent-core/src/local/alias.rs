@@ -47,6 +47,11 @@ impl Alias {
         let (service, token) = (definition.alias_service.clone(), definition.token.clone());
         definition.is_alias().then_some(Self { node, service, token })
     }
+
+    /// The ID of the target instance, or an empty one for the node. `None` if the target is on another node.
+    pub(super) fn local_target(&self) -> Option<&str> {
+        self.node.is_none().then_some(&self.service)
+    }
 }
 
 /// Keeps the check `id` in sync with its target.

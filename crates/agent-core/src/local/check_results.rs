@@ -20,11 +20,10 @@ impl Local {
     /// 404 for an unknown id, 500 for a check of another kind.
     pub async fn set_ttl(self: &Arc<Self>, id: &CheckId, status: CheckStatus, output: &str) -> Result<(), ApiError> {
         let limit = {
-            let state = self.state.lock();
-            probe::output_limit(
-                &state.checks.get(id).ok_or_else(|| unknown_check(id.as_str()))?.definition,
-                self.settings().output_max_size,
-            )
+            let mut state = self.state.lock();
+            let entry = state.checks.get_mut(id).ok_or_else(|| unknown_check(id.as_str()))?;
+            entry.renewal_rejected_at = None;
+            probe::output_limit(&entry.definition, self.settings().output_max_size)
         };
         let has_ttl = self.running.lock().get(id).is_some_and(|running| {
             running.renew();
@@ -37,6 +36,15 @@ impl Local {
             self.settle().await;
         }
         Ok(())
+    }
+
+    /// Notes that the API has rejected a renewal of the TTL check `id`. The check expires as usual, but its application
+    /// is alive, so the expiry is not reported as an unsynced failure.
+    #[doc(hidden)]
+    pub fn note_rejected_renewal(&self, id: &CheckId) {
+        if let Some(entry) = self.state.lock().checks.get_mut(id) {
+            entry.renewal_rejected_at = Some(Instant::now());
+        }
     }
 
     /// Records a check result. If the status changed, persists it and returns true.

@@ -80,7 +80,7 @@ pub(super) fn difference(own: &Node, state: &LocalState, remote: &Remote) -> Dif
             && check.service_id != CONSUL_SERVICE
     });
     // The leader's check for a failure that is over is removed here too, because a released leader would leave it.
-    let failures = state.unsynced_failures();
+    let failures = state.unsynced_failures(tokio::time::Instant::now());
     let is_reported = |id: &CheckId| id.as_str().strip_prefix(CHECK_PREFIX).is_some_and(|rest| failures.contains(rest));
     difference.unknown_checks = unknown
         .filter_map(|check| check.check_id.clone())

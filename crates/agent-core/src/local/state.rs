@@ -13,6 +13,7 @@ use lictor_config::reserved::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 use lictor_types::{CheckId, CheckStatus, Credential, HealthCheck, NodeName, NodeService, ServiceId};
 use tokio::time::Instant;
 
+use super::alias::Alias;
 use super::diff::Difference;
 use super::unsynced::digest;
 
@@ -39,11 +40,19 @@ pub(super) struct CheckEntry {
     pub(super) critical_since: Option<Instant>,
     /// Whether the catalog rejected its last write. It then counts as in sync until the next comparison.
     is_rejected: bool,
+    /// When the API last rejected an update that would have renewed its TTL.
+    pub(super) renewal_rejected_at: Option<Instant>,
 }
 
 impl CheckEntry {
-    /// Whether it is critical for a reason, and not only until its first result.
-    fn has_failed(&self, id: &CheckId) -> bool {
+    /// Whether it is critical for a reason, and not only until its first result or because its renewals are rejected.
+    fn has_failed(&self, id: &CheckId, now: Instant) -> bool {
+        if let (Some(rejected_at), Some(ttl)) = (self.renewal_rejected_at, self.definition.ttl)
+            && now.duration_since(rejected_at) < ttl
+        {
+            return false;
+        }
+
         let is_maintenance = || id.as_str() == NODE_MAINTENANCE || id.as_str().starts_with(SERVICE_MAINTENANCE);
 
         self.check.status == CheckStatus::Critical && (self.critical_since.is_some() || is_maintenance())
@@ -203,6 +212,7 @@ impl LocalState {
             deferred_until: None,
             critical_since: None,
             is_rejected: false,
+            renewal_rejected_at: None,
         };
         self.checks.insert(id, entry);
     }
@@ -376,12 +386,31 @@ impl LocalState {
 
     /// The digests of the instances that have failed or were removed here, while the catalog may still serve them. A
     /// failed node check counts as the instance with the empty ID.
-    pub(super) fn unsynced_failures(&self) -> BTreeSet<String> {
+    pub(super) fn unsynced_failures(&self, now: Instant) -> BTreeSet<String> {
         let unsynced = self.checks.iter().filter(|(_, entry)| !entry.in_sync || entry.is_rejected);
-        let failed = unsynced.filter(|(id, entry)| entry.has_failed(id)).map(|(_, entry)| &*entry.check.service_id);
+        let failed = unsynced.filter(|(id, entry)| entry.has_failed(id, now) && !self.is_unfounded_alias(entry, now));
+        let failed = failed.map(|(_, entry)| &*entry.check.service_id);
         let removed = self.gone_services.iter().filter(|(_, gone)| gone.was_local).map(|(id, _)| id.as_str());
 
         failed.chain(removed).map(digest).collect()
+    }
+
+    /// Whether `entry` is an alias check whose target is not known to have failed.
+    fn is_unfounded_alias(&self, entry: &CheckEntry, now: Instant) -> bool {
+        let Some(alias) = entry.check.node.as_ref().and_then(|node| Alias::of(&entry.definition, node)) else {
+            return false;
+        };
+        // The health of another node is read from the catalog, which fails for the same reasons as a sync.
+        let Some(target) = alias.local_target() else { return true };
+
+        let exists = target.is_empty() || self.services.keys().any(|id| id.as_str() == target);
+        let is_cause = |(id, other): (&CheckId, &CheckEntry)| {
+            ["", target].contains(&&*other.check.service_id)
+                && !other.definition.is_alias()
+                && other.has_failed(id, now)
+        };
+
+        exists && !self.checks.iter().any(is_cause)
     }
 
     /// Records that `job` was synced.

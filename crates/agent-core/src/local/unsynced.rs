@@ -61,7 +61,7 @@ pub async fn report(agent: Arc<Agent>, forwarder: Arc<Forwarder>) {
     loop {
         sleep(SCAN_INTERVAL).await;
         let now = Instant::now();
-        let digests = agent.local.state.lock().unsynced_failures();
+        let digests = agent.local.state.lock().unsynced_failures(now);
         failures.update(digests, now);
 
         forwarder.set_keepalive_tag(failures.tag(REPORTED_MAX, now));
@@ -121,20 +121,20 @@ mod tests {
         let web = [digest("web")].into();
 
         reject(&mut state);
-        assert!(state.unsynced_failures().is_empty(), "the check has no result yet");
+        assert!(state.unsynced_failures(now).is_empty(), "the check has no result yet");
 
         state.observe(&id, CheckStatus::Critical, "down", now, Duration::ZERO);
-        assert_eq!(state.unsynced_failures(), web);
+        assert_eq!(state.unsynced_failures(now), web);
         reject(&mut state);
-        assert_eq!(state.unsynced_failures(), web);
+        assert_eq!(state.unsynced_failures(now), web);
 
         state.apply(Difference { checks: vec![id], ..Difference::default() });
         state.pending(now).iter().for_each(|job| state.mark_synced(job));
-        assert!(state.unsynced_failures().is_empty());
+        assert!(state.unsynced_failures(now).is_empty());
 
         state.apply(Difference { unknown_services: vec!["foreign".parse().unwrap()], ..Difference::default() });
         state.remove_service(&"web".parse().unwrap());
         reject(&mut state);
-        assert_eq!(state.unsynced_failures(), web, "the agent knows nothing of the other instance's health");
+        assert_eq!(state.unsynced_failures(now), web, "the agent knows nothing of the other instance's health");
     }
 }

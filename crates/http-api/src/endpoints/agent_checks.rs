@@ -189,8 +189,16 @@ async fn update_ttl(caller: &Caller, id: &str, status: CheckStatus, output: Stri
         return Ok(Response::default());
     }
 
-    let id = changeable(caller, id, status == CheckStatus::Passing).await?;
-    caller.state.agent.local.set_ttl(&id, status, &output).await?;
+    let local = &caller.state.agent.local;
+    let permitted = changeable(caller, id, status == CheckStatus::Passing).await;
+    if permitted.is_err()
+        && status != CheckStatus::Critical
+        && let Ok(id) = id.parse()
+    {
+        local.note_rejected_renewal(&id);
+    }
+
+    local.set_ttl(&permitted?, status, &output).await?;
     Ok(Response::default())
 }
 
