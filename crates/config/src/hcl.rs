@@ -272,6 +272,13 @@ fn is_name(character: char) -> bool {
 }
 
 fn number(word: &str) -> Option<Number> {
+    // A leading zero means octal. Consul rejects a number such as `080`, which released versions read as decimal.
+    if word.trim_start_matches('-').starts_with('0')
+        && let Ok(octal) = i64::from_str_radix(word, 8)
+    {
+        return Some(octal.into());
+    }
+
     match word.strip_prefix("0x").or_else(|| word.strip_prefix("0X")) {
         Some(digits) => i64::from_str_radix(digits, 16).ok().map(Number::from),
         None => word.parse::<i64>().ok().map(Number::from).or_else(|| Number::from_f64(word.parse().ok()?)),
@@ -325,6 +332,7 @@ mod tests {
                 "a = <<EOF\none\n  two\nEOF\nb = <<-END\n    one\n      two\n    END\n",
                 json!({"a": "one\n  two\n", "b": "one\n  two\n"}),
             ),
+            ("a = 0123 b = -010 c = 0 d = 080 e = 010.5", json!({"a": 83, "b": -8, "c": 0, "d": 80, "e": 10.5})),
             ("a = 1.5 b = 0x10", json!({"a": 1.5, "b": 16})),
             ("\n {\"a\": [1, null], \"b\": {}}\n", json!({"a": [1, null], "b": {}})),
             ("# note\ra = 1 // note\rb = 2\r", json!({"a": 1, "b": 2})),
