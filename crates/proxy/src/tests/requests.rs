@@ -261,6 +261,19 @@ async fn http2_path_that_uri_rejects_is_served_from_hpacks_table_too() {
 }
 
 #[tokio::test]
+async fn http2_path_that_uri_rejects_is_served_with_long_huffman_codes() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    // `/?q="ü\"#1`, as Go's encoder writes it.
+    let _client =
+        send_http2(&mesh, &[b"\x41\x03web\x44\x90\x63\xfc\xed\x07\xf3\xff\xfc\x7f\xff\xf8\x7f\xff\x0f\xe7\xfe\x83"])
+            .await;
+
+    let request = read(&mut mesh.accept().await, "\r\n\r\n").await;
+    // `read` makes a character of each byte.
+    assert!(request.starts_with("GET /?q=%22\u{c3}\u{bc}\\%22%231 "), "{request}");
+}
+
+#[tokio::test]
 async fn empty_data_frames_do_not_end_the_connection() {
     let mesh = Mesh::start(Protocol::Http, 1).await;
     let head = frame(1, 4, 1, b"\x83\x86\x84\x01\x03web");

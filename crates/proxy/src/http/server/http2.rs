@@ -99,6 +99,7 @@ impl Server {
                         let open = watchdog.as_ref().map(Watchdog::open_stream);
                         self.begin_stream(stream, &aliases, &arrivals, open);
                     }
+                    aliases.trim();
 
                     if reminder.poll_due(arrivals.windows(), cx) {
                         // Only now, because h2 then looks for a ping in each of its polls.

@@ -8,6 +8,7 @@
 //! - An alias begins with `?`, which no valid path does.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::num::NonZeroUsize;
 
 use hyper::Uri;
 use hyper::http::uri::PathAndQuery;
@@ -16,10 +17,14 @@ use parking_lot::Mutex;
 
 use crate::http::failure::Failure;
 
-/// The table has 4 KiB. The rest is for requests that h2 has decoded, but not passed on yet.
-const BYTES_MAX: usize = 128 * 1024;
+/// h2 decodes all requests that have arrived before it passes on the first. This holds 1,000 paths of the table's size.
+const BYTES_MAX: usize = 8 * 1024 * 1024;
+/// What remains between such bursts. The table has 4 KiB, and the rest is for frames that h2 has not decoded yet.
+const RETAINED_BYTES_MAX: usize = 128 * 1024;
 /// What an entry counts besides its alias and its path.
 const ENTRY_OVERHEAD: usize = 128;
+/// No more fit into [`BYTES_MAX`], so the cache itself never evicts.
+const ENTRIES_MAX: NonZeroUsize = NonZeroUsize::new(BYTES_MAX / ENTRY_OVERHEAD).unwrap();
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// How many aliases a path tries. Only those of a few bytes collide.
 const TRIES: u8 = 16;
@@ -41,7 +46,8 @@ impl PathAliases {
         let path = PathAndQuery::try_from(encoded).ok()?;
 
         let mut entries = self.0.lock();
-        let entries = entries.get_or_insert_with(|| Box::new(Entries { paths: LruCache::unbounded(), bytes: 0 }));
+        let entries =
+            entries.get_or_insert_with(|| Box::new(Entries { paths: LruCache::sparse(ENTRIES_MAX), bytes: 0 }));
         let alias = (0..TRIES)
             .map(|attempt| alias_of(&path, attempt, length))
             .find(|alias| entries.paths.peek(alias).is_none_or(|other| *other == path))?;
@@ -63,23 +69,36 @@ impl PathAliases {
         *uri = Uri::from_parts(parts).map_err(|_| FORGOTTEN)?;
         Ok(())
     }
+
+    /// Evicts the aliases of a burst. Call it only when h2 has passed on all requests that it has decoded.
+    pub(super) fn trim(&self) {
+        if let Some(entries) = &mut *self.0.lock() {
+            entries.shrink_to(RETAINED_BYTES_MAX);
+        }
+    }
 }
 
 impl Entries {
     fn insert(&mut self, alias: Vec<u8>, path: PathAndQuery) {
-        let size = |alias: &[u8], path: &PathAndQuery| ENTRY_OVERHEAD + alias.len() + path.as_str().len();
-
         let added = size(&alias, &path);
         if self.paths.put(alias, path).is_none() {
             self.bytes += added;
         }
 
-        while self.bytes > BYTES_MAX
+        self.shrink_to(BYTES_MAX);
+    }
+
+    fn shrink_to(&mut self, limit: usize) {
+        while self.bytes > limit
             && let Some((alias, path)) = self.paths.pop_lru()
         {
             self.bytes -= size(&alias, &path);
         }
     }
+}
+
+fn size(alias: &[u8], path: &PathAndQuery) -> usize {
+    ENTRY_OVERHEAD + alias.len() + path.as_str().len()
 }
 
 /// The same path gets the same alias, because the filter may examine a frame twice.
@@ -121,8 +140,17 @@ mod tests {
         let insert = |number: usize| aliases.insert(format!("/?%22{number}").into(), 20).unwrap();
         let named = Vec::from_iter((0..2000).map(insert));
 
+        assert_eq!(restored(&aliases, &named[0]).unwrap(), "http://web/?%220");
+
+        aliases.trim();
         assert_eq!(restored(&aliases, &named[0]), Err(FORGOTTEN));
         assert_eq!(restored(&aliases, &named[1500]).unwrap(), "http://web/?%221500");
         assert_eq!(insert(1500), named[1500]);
+
+        // Requests that h2 never passes on cause no trimming, and still meet a limit.
+        for number in 2000..2000 + BYTES_MAX / ENTRY_OVERHEAD {
+            insert(number);
+        }
+        assert_eq!(restored(&aliases, &named[1500]), Err(FORGOTTEN));
     }
 }

@@ -22,8 +22,7 @@ const HEADERS: u8 = 0x1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 /// The symbols of HPACK's Huffman code by the length of their codes (RFC 7541, appendix B). The code is canonical.
-/// Longer codes are those of `\`, control characters and bytes beyond ASCII; a value with one is left as it is.
-const SYMBOLS: [&[u8]; 15] = [
+const SYMBOLS: [&[u8]; 30] = [
     b"",
     b"",
     b"",
@@ -39,6 +38,23 @@ const SYMBOLS: [&[u8]; 15] = [
     b"\0$@[]~",
     b"^}",
     b"<`{",
+    b"",
+    b"",
+    b"",
+    b"\\\xc3\xd0",
+    b"\x80\x82\x83\xa2\xb8\xc2\xe0\xe2",
+    b"\x99\xa1\xa7\xac\xb0\xb1\xb3\xd1\xd8\xd9\xe3\xe5\xe6",
+    b"\x81\x84\x85\x86\x88\x92\x9a\x9c\xa0\xa3\xa4\xa9\xaa\xad\xb2\xb5\xb9\xba\xbb\xbd\xbe\xc4\xc6\xe4\xe8\xe9",
+    b"\x01\x87\x89\x8a\x8b\x8c\x8d\x8f\x93\x95\x96\x97\x98\x9b\x9d\x9e\xa5\xa6\xa8\xae\xaf\xb4\xb6\xb7\xbc\xbf\
+      \xc5\xe7\xef",
+    b"\x09\x8e\x90\x91\x94\x9f\xab\xce\xd7\xe1\xec\xed",
+    b"\xc7\xcf\xea\xeb",
+    b"\xc0\xc1\xc8\xc9\xca\xcd\xd2\xd5\xda\xdb\xee\xf0\xf2\xf3\xff",
+    b"\xcb\xcc\xd3\xd4\xd6\xdd\xde\xdf\xf1\xf4\xf5\xf6\xf7\xf8\xfa\xfb\xfc\xfd\xfe",
+    b"\x02\x03\x04\x05\x06\x07\x08\x0b\x0c\x0e\x0f\x10\x11\x12\x13\x14\x15\x17\x18\x19\x1a\x1b\x1c\x1d\x1e\x1f\
+      \x7f\xdc\xf9",
+    b"",
+    b"\x0a\x0d\x16",
 ];
 
 /// For each byte that begins with a complete code, its symbol and length. The others have the length 0.
@@ -245,6 +261,18 @@ mod tests {
             let bytes = data_encoding::HEXLOWER.decode(hex.as_bytes()).unwrap();
             assert_eq!(decode((true, &bytes)).unwrap(), text.as_bytes());
         }
+    }
+
+    #[test]
+    fn huffman_code_is_complete() {
+        let mut symbols = SYMBOLS.concat();
+        symbols.sort_unstable();
+        assert_eq!(symbols, Vec::from_iter(0..=u8::MAX));
+
+        // Only the code of EOS is left, which no string may contain.
+        let used = SYMBOLS.iter().fold(0, |codes, symbols| codes * 2 + symbols.len());
+        assert_eq!(used, (1 << 30) - 1);
+        assert_eq!(decode((true, &[0xff; 4])), None);
     }
 
     #[test]
