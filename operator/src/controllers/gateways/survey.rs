@@ -98,7 +98,16 @@ pub(super) type Reports = BTreeMap<String, PodReports>;
 pub(super) async fn run(context: &Context, watched: &Watched, surveyed: &Notify) {
     let reconciles = Reconciles::of_datacenter("gateway survey", BACKOFF, watched.names());
     let mut pool = Pool::new(context.client.clone(), context.connector.clone(), RequestPolicy::DEFAULT);
-    let (id, mut supported_until) = (watched.names().full_name(), None);
+    let id = watched.names().full_name();
+
+    // A restore starts this task again. A server that is down must count as before, or the hold on policy would last
+    // until it is back.
+    let was_supported = context.shared.read(|state| {
+        let survey = state.datacenters.get(&id).and_then(|datacenter| datacenter.survey.as_ref());
+        survey.is_some_and(|survey| survey.unsupported.is_none())
+    });
+    let mut supported_until = was_supported.then(Instant::now);
+
     loop {
         let datacenter = watched.wait_for(is_writable).await;
         let (has_gateways, has_routed_services) = context.shared.settled(needs).await;

@@ -60,6 +60,8 @@ pub(super) struct Stored {
     /// The ordinal of a server without the route table.
     pub old_server: Option<i32>,
     pub is_down: bool,
+    /// The ordinal of one server that cannot be reached.
+    pub unreachable_server: Option<i32>,
     /// The rows after each transaction.
     pub history: Vec<BTreeMap<String, String>>,
 }
@@ -67,7 +69,7 @@ pub(super) struct Stored {
 impl Backend for Servers {
     fn respond(&self, call: Call<'_>) -> Result<Value, Fault> {
         let mut stored = self.0.lock().unwrap();
-        if stored.is_down {
+        if stored.is_down || stored.unreachable_server == Some(call.ordinal) {
             return Err(Fault::Unreachable);
         }
         for operation in call.body.as_array().into_iter().flatten().map(|it| &it["KV"]) {

@@ -300,3 +300,24 @@ async fn restored_routes_count_as_synced_only_after_the_config_entries() {
     cluster.run(5 * SECOND).await;
     assert!(!is_pending());
 }
+
+#[tokio::test(start_paused = true)]
+async fn restored_routes_are_synced_while_a_server_without_a_version_is_down() {
+    use crate::k8s::cache::PolicyPart;
+    use crate::k8s::cluster::{self, GatewaySettings};
+
+    let gateways = Some(GatewaySettings { allows_external_ips: true, namespaces: Vec::new() });
+    cluster::OF_TEST.set(Some(Box::leak(Box::new(cluster::Cluster { gateways, ..cluster::Cluster::default() }))));
+    let mut cluster = Cluster::with_gateway().await;
+    let restores = cluster.context.caches.restores.clone();
+    let names = crate::k8s::names::Names::new(&cluster.datacenter);
+
+    // The status has no version for it, as for a pod that a scale-out could not schedule.
+    cluster.servers().unreachable_server = Some(2);
+    cluster.notify_restore();
+    cluster.run(SECOND).await;
+    restores.mark_synced(&names, PolicyPart::Entries);
+    cluster.run(30 * SECOND).await;
+
+    assert_eq!(restores.pending(&names, &[PolicyPart::Routes]), []);
+}
