@@ -19,6 +19,7 @@ mod network_policies;
 mod permissive;
 mod pods;
 mod policies;
+mod policy_hold;
 mod preflight;
 mod settings;
 
@@ -108,6 +109,7 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
         add(members::NAME, async { members::check(cluster, datacenter, sidecars()?).await }.await);
 
         add("auth-methods", auth_methods::check(cluster, datacenter).await);
+        add(policy_hold::NAME, policy_hold::check(cluster, datacenter).await);
         add("policies", Ok(policies::of_peers(datacenter)));
         add("cilium", cilium::check(cluster, datacenter, sidecars()).await);
     }
