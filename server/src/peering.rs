@@ -19,7 +19,6 @@ mod importer;
 mod intentions;
 pub(crate) mod links;
 mod listener;
-mod liveness;
 pub(crate) mod metrics;
 mod rejections;
 mod stream;

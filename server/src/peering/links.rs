@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::commands::close;
 use super::grpc::{Call, Status};
-use super::liveness::Pinger;
 use super::throttle::Throttle;
 use super::{IntentionReplication, Peerings, dial, stream};
 use crate::epoch;
@@ -43,18 +42,8 @@ pub(super) struct Link {
     /// The dialer's newest stream, until it is served.
     accepted: Mutex<Option<Call>>,
     has_accepted: Notify,
-    /// The dialer of the last accepted stream.
-    dialer: Mutex<Option<Dialer>>,
     pub(super) intentions: Arc<dyn IntentionReplication>,
     tasks: Tasks,
-}
-
-/// An authenticated dialer.
-#[derive(Clone)]
-pub(super) struct Dialer {
-    /// The HMAC of its secret.
-    pub(super) secret: [u8; 32],
-    pub(super) pinger: Pinger,
 }
 
 /// Forgets the links when the leadership is lost. They refer to the datacenter, which could otherwise never be dropped.
@@ -137,7 +126,6 @@ impl Link {
             exports: Throttle::default(),
             accepted: Mutex::default(),
             has_accepted: Notify::new(),
-            dialer: Mutex::default(),
             intentions: Arc::clone(intentions),
             tasks: tasks.child(),
         });
@@ -155,20 +143,8 @@ impl Link {
         link
     }
 
-    /// Whether a live dialer with the secret of `dialer` has the stream. The secret of a new token displaces it.
-    pub(super) async fn is_taken(&self, dialer: &Dialer) -> bool {
-        let current = self.dialer.lock().clone();
-        let Some(current) = current.filter(|current| current.secret == dialer.secret) else { return false };
-
-        // On a slow link, the response to the ping waits behind the dialer's exports.
-        let last_receive = || self.status.lock().last_receive;
-        let before = last_receive();
-        current.pinger.is_alive().await || last_receive() != before
-    }
-
     /// Takes an authenticated stream, which replaces any other.
-    pub(super) fn accept(&self, call: Call, dialer: Dialer) {
-        *self.dialer.lock() = Some(dialer);
+    pub(super) fn accept(&self, call: Call) {
         *self.accepted.lock() = Some(call);
         self.has_accepted.notify_one();
     }

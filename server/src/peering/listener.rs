@@ -27,8 +27,6 @@ use super::Peerings;
 use super::grpc::{
     CONTENT_TYPE, Call, FRAME_BUDGET, HEADER_BYTES_MAX, LINGER, Receiver, SERVER_KEY, Sender, Status, WINDOW,
 };
-use super::links::Dialer;
-use super::liveness::{self, Pinger};
 
 /// How long a connection may take to authenticate.
 const OPENING_LIMIT: Duration = Duration::from_secs(10);
@@ -37,8 +35,6 @@ const OPENING_MAX: usize = 128;
 const OPENING_PER_ADDRESS: usize = 32;
 /// The age at which the certificate is replaced.
 const CERTIFICATE_AGE_MAX: Duration = Duration::from_secs(3600);
-/// The gRPC status for a second dialer. Unlike after `UNAVAILABLE`, it backs off without trying the other servers.
-const ALREADY_EXISTS: i32 = 6;
 
 /// This server's certificate for peers.
 pub(super) struct Certificate {
@@ -113,9 +109,8 @@ impl Listener {
             .handshake(stream);
         let mut connection = timeout_at(deadline, handshake).await.ok()?.ok()?;
         let (request, mut response) = timeout_at(deadline, connection.accept()).await.ok()??.ok()?;
-        let (pinger, pinging) = liveness::pinger(connection.ping_pong()?);
         let call = async {
-            match timeout_at(deadline, self.handle(request, &mut response, pinger)).await {
+            match timeout_at(deadline, self.handle(request, &mut response)).await {
                 Ok(Ok(Some(closed))) => {
                     permits = None;
                     let _dropped = closed.await;
@@ -131,7 +126,6 @@ impl Listener {
         // Accepting drives the connection.
         tokio::select! {
             () = call => {}
-            never = pinging => match never {},
             _ = connection.accept() => return Some(()),
         }
         connection.graceful_shutdown();
@@ -144,7 +138,6 @@ impl Listener {
         &self,
         request: Request<RecvStream>,
         response: &mut SendResponse<Bytes>,
-        pinger: Pinger,
     ) -> Result<Option<oneshot::Receiver<()>>, Status> {
         let peerings = &self.peerings;
         let (request, body) = request.into_parts();
@@ -181,22 +174,12 @@ impl Listener {
                     links.wait_for(|links| links.get(&peer).is_some_and(|link| link.peering.id == open.peer_id));
                 let link = running.await.map(|links| Arc::clone(&links[&peer])).map_err(Status::unavailable)?;
 
-                let dialer = Dialer { secret: peerings.seal.token_lookup(&open.secret), pinger };
-                if link.is_taken(&dialer).await {
-                    let message = "another dialer with this secret is connected: if this datacenter is a restored copy, \
-                                   stop the original or peer with a token for another name";
-                    return Err(Status::new(ALREADY_EXISTS, message));
-                }
-
                 let key = peerings.seal.peering_public_key().map_err(Status::unavailable)?.replace('\n', "|");
                 let mut headers = HeaderMap::new();
                 headers.insert(SERVER_KEY, key.parse().map_err(Status::unavailable)?);
 
                 let (connection, closed) = oneshot::channel();
-                link.accept(
-                    Call { receiver, sender: accept(headers)?, server_key: None, _connection: connection },
-                    dialer,
-                );
+                link.accept(Call { receiver, sender: accept(headers)?, server_key: None, _connection: connection });
                 Ok(Some(closed))
             }
             _ => Err(Status::new(code::UNIMPLEMENTED, "this server name serves only peering")),

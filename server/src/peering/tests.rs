@@ -137,45 +137,6 @@ async fn token_works_once_and_its_secret_replaces_the_old_one_at_first_use() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn copy_of_a_dialer_is_rejected_until_the_original_closes_its_stream() {
-    let acceptor = Acceptor::start().await;
-    let open = acceptor.exchange(&acceptor.token().await).await.unwrap();
-    let mut original = acceptor.open(&open).await.unwrap();
-
-    for port in 1..=3 {
-        let rejection = acceptor.open(&open).await.err().expect("the copy is rejected");
-        assert!(rejection.message.contains("another dialer"), "{rejection}");
-        assert_eq!(offer(&mut original, web(port)).await, "");
-        sleep(Duration::from_secs(10)).await;
-    }
-
-    drop(original);
-    sleep(Duration::from_millis(100)).await;
-    assert_eq!(offer(&mut acceptor.open(&open).await.unwrap(), web(9)).await, "");
-    assert_eq!(acceptor.ports(), [9]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn successor_of_a_silent_dialer_is_accepted_at_its_first_attempt() {
-    let acceptor = Acceptor::start().await;
-    let open = acceptor.exchange(&acceptor.token().await).await.unwrap();
-
-    // Once it is no longer polled, the network drops everything and closes nothing.
-    let (near, mut middle) = tokio::io::duplex(64 * 1024);
-    let mut far = acceptor.connect();
-    let first = StreamMessage::from(Payload::Open(open.clone()));
-    let _silent = tokio::select! {
-        call = dial::call(Box::new(near), "server", wire::STREAM_RESOURCES, &first, &acceptor.tasks) => call.unwrap(),
-        _ = tokio::io::copy_bidirectional(&mut middle, &mut far) => panic!("the connection was closed"),
-    };
-
-    let begun = Instant::now();
-    let mut successor = acceptor.open(&open).await.unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(3), "a dialer waits for 4 s");
-    assert_eq!(offer(&mut successor, web(1)).await, "");
-}
-
-#[tokio::test(start_paused = true)]
 async fn stranger_gets_ten_seconds_and_four_kibibytes() {
     let acceptor = Acceptor::start().await;
     let begun = Instant::now();
