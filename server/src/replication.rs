@@ -13,6 +13,7 @@
 //! - Replicated data stays in effect while the primary datacenter is unreachable.
 //! - Nothing is replicated from a primary whose trust domain has changed, until a user confirms the new one.
 
+mod catch_up;
 mod trust_domain;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use lictor_rpc::extension::{ExtendedCommand, ExtendedResponse};
 use lictor_rpc::forward::Forwarder;
 use lictor_runtime::Backoff;
 use lictor_runtime::transport::Boxed;
+use lictor_state::Store;
 use lictor_state::access::{Authorized, LeaderTask};
 use lictor_types::acl::{AclDelete, AclKind, AclQuery, AclRow, AclSet, AclWhich, Link, Policy, Role};
 use lictor_types::command::{Effect, IntentionsDelete, IntentionsSet};
@@ -41,6 +43,7 @@ use lictor_types::{
 };
 use parking_lot::Mutex;
 
+use self::catch_up::CatchUp;
 use crate::acl::{RESERVED, seal_secret};
 use crate::datacenter::{ServerDatacenter, written};
 use crate::leader::ca;
@@ -63,6 +66,7 @@ pub(crate) struct Replication {
     /// Serializes replication rounds.
     round: tokio::sync::Mutex<()>,
     status: Mutex<ReplicationStatus>,
+    catch_up: Mutex<CatchUp>,
     /// Why the primary is refused, if it was at the last contact.
     refusal: Mutex<Option<ApiError>>,
 }
@@ -286,9 +290,16 @@ impl ServerDatacenter {
         self.remote_datacenters.way_to(primary)
     }
 
-    /// The replication source and status.
+    /// The replication source and status. After a restore, it has no success until all policy is replicated again.
     pub(crate) fn replication_status(&self) -> ReplicationStatus {
-        ReplicationStatus { source: self.settings.primary.clone(), ..self.replication.status.lock().clone() }
+        let mut status = self.replication.status.lock().clone();
+        status.source.clone_from(&self.settings.primary);
+
+        let restored_at = self.published.look(Store::restored_at);
+        if !self.replication.catch_up.lock().is_complete(restored_at) {
+            status.last_success = None;
+        }
+        status
     }
 
     /// In a secondary datacenter, returns the replicated part that `command` changes, if any.
@@ -401,6 +412,8 @@ impl ServerDatacenter {
             return followed.map_err(|error| if error.kind == ErrorKind::Forbidden { blind() } else { error });
         }
         let _round = self.replication.round.lock().await;
+        let restored_at = self.published.look(Store::restored_at);
+
         // Before and after each read, because the primary may be restored or replaced between any two requests.
         self.verify_primary(primary).await?;
         for query in part.queries() {
@@ -422,6 +435,8 @@ impl ServerDatacenter {
                 self.replication.status.lock().index = read.index;
             }
         }
+
+        self.replication.catch_up.lock().record(restored_at, part);
         self.replication.status.lock().last_success = Some(self.now());
         Ok(())
     }

@@ -143,6 +143,40 @@ async fn snapshot_restore_in_secondary_does_not_revive_deleted_token() {
     .await;
 }
 
+/// The operator ends the hold on a restored secondary's policy once this status shows a success.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_secondary_reports_no_success_until_it_has_its_primarys_policy() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let [mut first, second] = start(directory.path()).await;
+    let there = second.client_with(Some(ROOT));
+    let calls = [("source", "api"), ("destination", "web")];
+    let set = async |action: &str| {
+        let intention = json!({ "Action": action });
+        there.put_json::<_, bool>("/v1/connect/intentions/exact", &calls, &intention).await.expect("an intention");
+    };
+    let has_replicated = async || {
+        let status = there.get_json::<Value>("/v1/acl/replication", &[]).await.map_err(|error| error.to_string())?.0;
+        Ok::<_, String>(status["LastSuccess"] != "0001-01-01T00:00:00Z")
+    };
+
+    set("allow").await;
+    let (saved, _) = there.get_bytes("/v1/snapshot", &[]).await.expect("a snapshot");
+    set("deny").await;
+    assert_eq!(has_replicated().await, Ok(true));
+
+    first.kill();
+    there.put_bytes("/v1/snapshot", &[], saved).await.expect("a restore");
+    assert_eq!(has_replicated().await, Ok(false));
+
+    first.start();
+    eventually("the secondary reports a success", UNDER_ROOT_LIMIT, || async {
+        if has_replicated().await? { Ok(()) } else { Err("no success".to_owned()) }
+    })
+    .await;
+    let (intention, _) = there.get_json::<Value>("/v1/connect/intentions/exact", &calls).await.expect("the intention");
+    assert_eq!(intention["Action"], "deny");
+}
+
 /// An L7 intention depends on its service's protocol. Replication delays a change that closely follows another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn config_entries_replicate_in_dependency_order() {

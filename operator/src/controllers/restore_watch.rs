@@ -7,6 +7,7 @@ use std::time::Duration;
 use kube::{Client, Resource};
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_runtime::Backoff;
+use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ReconcileError;
@@ -21,11 +22,21 @@ const PROBE: &str = "/v1/connect/ca/roots";
 /// The KV entry with the index of [`PROBE`] for which policy is synced. The servers hold policy while their last restore
 /// is later.
 const SYNCED: &str = "/v1/kv/lictor/federation/policy-synced";
+/// A secondary's status of replication. After a restore, it has no success until all policy is replicated again.
+const REPLICATION: &str = "/v1/acl/replication";
+/// The year of the API's time for "never".
+const NEVER: &str = "0001-";
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Between failed reads.
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: INTERVAL };
 /// How long a sync may take before an Event reports it.
 const SYNC_WARNING_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ReplicationStatus {
+    last_success: String,
+}
 
 /// The watch of one datacenter.
 struct RestoreWatch<'a> {
@@ -57,7 +68,7 @@ impl RestoreWatch<'_> {
 
             if reconciles.run(probe).await.is_err() {
                 sleep(reconciles.backoff()).await;
-            } else if self.syncing.is_some() {
+            } else if self.syncing.is_some() && !self.restores.pending(watched.names(), &PolicyPart::ALL).is_empty() {
                 let _either = timeout(INTERVAL, self.restores.synced(watched.names(), &PolicyPart::ALL)).await;
             } else {
                 sleep(INTERVAL).await;
@@ -80,13 +91,19 @@ impl RestoreWatch<'_> {
             return Ok(());
         };
 
-        let pending = self.restores.pending(&names, &PolicyPart::ALL);
+        let mut pending =
+            Vec::from_iter(self.restores.pending(&names, &PolicyPart::ALL).into_iter().map(PolicyPart::name));
+        // A secondary's config entries come from its primary, and not from resources.
+        if datacenter.spec.federation.primary.is_some() && !has_replicated(servers).await? {
+            pending.push("replication from the primary");
+        }
+
         if pending.is_empty() {
             servers.put(SYNCED, &[], &index.into()).await?;
             tracing::info!(index, "policy is synced");
             self.syncing = None;
         } else if since.elapsed() >= SYNC_WARNING_AFTER {
-            let parts = Vec::from_iter(pending.into_iter().map(PolicyPart::name)).join(", ");
+            let parts = pending.join(", ");
             let note = format!(
                 "not synced yet: {parts}. If a snapshot was restored, running proxies retain their last policy and \
                  new pods wait until then; the operator's log has the cause"
@@ -95,6 +112,12 @@ impl RestoreWatch<'_> {
         }
         Ok(())
     }
+}
+
+async fn has_replicated(servers: &Servers) -> Result<bool, ServerError> {
+    let status: ReplicationStatus = servers.anonymous().get(REPLICATION, &[]).await?;
+
+    Ok(!status.last_success.starts_with(NEVER))
 }
 
 /// `None` if the entry is missing or no number.
@@ -166,6 +189,38 @@ mod tests {
 
         caches.restores.mark_synced(&names, PolicyPart::Entries);
         run_for(Duration::from_millis(10), &mut running).await;
+        assert_eq!(stored.index(), Some(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hold_of_a_secondary_lasts_until_it_has_replicated() {
+        let (api, caches, stored) = (FakeApi::default(), Caches::default(), Arc::<Synced>::default());
+        let mut secondary = datacenter(&api, "secondary");
+        secondary.spec.federation.primary =
+            serde_json::from_value(json!({ "datacenter": "dc1", "secretName": "dc1" })).unwrap();
+        let names = Names::new(&secondary);
+        caches.datacenters.seed("consul", "secondary", Some(secondary));
+
+        let last_success = Arc::new(Mutex::new("0001-01-01T00:00:00Z"));
+        let (time, others) = (last_success.clone(), stored.clone());
+        let backend = move |call: Call<'_>| match call.path {
+            REPLICATION => Ok(json!({ "LastSuccess": *time.lock().unwrap() })),
+            _ => others.respond(call),
+        };
+        let events = Events::new(api.client(), "operator");
+        let connector = FakeServers::connector(Arc::new(backend));
+        let mut running = Box::pin(run(api.client(), connector, caches.clone(), events));
+
+        run_for(INTERVAL, &mut running).await;
+        for part in PolicyPart::ALL {
+            caches.restores.mark_synced(&names, part);
+        }
+        run_for(SYNC_WARNING_AFTER + 2 * INTERVAL, &mut running).await;
+        assert_eq!(stored.index(), None);
+        assert!(json!(api.objects()).to_string().contains("not synced yet: replication from the primary."));
+
+        *last_success.lock().unwrap() = "2027-01-01T00:00:00Z";
+        run_for(2 * INTERVAL, &mut running).await;
         assert_eq!(stored.index(), Some(1));
     }
 
