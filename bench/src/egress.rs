@@ -23,13 +23,17 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 use crate::agents::own_memory;
-use crate::report::{heading, median, number, spread};
+use crate::report::{heading, median, spread, with_limit};
 
 const CONNECTIONS: u32 = 2000;
 const NAMES: u32 = 100_000;
 const HOST: &str = "api.example.com";
 const DIALLED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 443);
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The targets, in microseconds and MiB.
+const ADDED_CPU_MAX: f64 = 100.0;
+const MEMORY_MAX: f64 = 4.0;
 
 /// Flags of this benchmark.
 #[derive(Args)]
@@ -79,11 +83,11 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     }
     let added = median(guarded.iter().zip(&plain).map(|(guarded, plain)| guarded - plain).collect());
 
-    println!("| what | median (min to max) |\n|---|---|");
-    println!("| CPU of a plain connection, µs | {} |", spread(&plain, 1));
-    println!("| CPU of an allowed connection, µs | {} |", spread(&guarded, 1));
-    println!("| added CPU, µs | {} |", number(added, 1));
-    println!("| private memory of 100,000 names, MiB | {} |", number(mebibytes, 2));
+    println!("| what | value | target |\n|---|---|---|");
+    println!("| egress: CPU of a plain connection, µs | {} | – |", spread(&plain, 1));
+    println!("| egress: CPU of an allowed connection, µs | {} | – |", spread(&guarded, 1));
+    println!("| egress: added CPU, µs | {} |", with_limit(added, ADDED_CPU_MAX, 1));
+    println!("| egress: private memory of 100,000 names, MiB | {} |", with_limit(mebibytes, MEMORY_MAX, 1));
     Ok(())
 }
 

@@ -6,10 +6,12 @@ use std::time::Duration;
 use crate::Common;
 use crate::agents::{Cluster, Process, address, agent, eventually, get};
 use crate::connection;
-use crate::report::heading;
+use crate::report::{heading, with_limit};
 
 /// Time for startup work to finish.
 const REST: Duration = Duration::from_secs(5);
+/// The target of a sidecar's private memory, in MiB.
+const SIDECAR_MAX: f64 = 3.4;
 
 /// Measures and prints.
 pub(crate) fn run(common: &Common) -> anyhow::Result<()> {
@@ -42,6 +44,10 @@ pub(crate) fn run(common: &Common) -> anyhow::Result<()> {
             process.status_kib("Threads")?
         );
     }
+
+    let mebibytes = sidecar.status_kib("RssAnon")? as f64 / 1024.0;
+    println!("\n| what | value | target |\n|---|---|---|");
+    println!("| private memory of an idle sidecar, MiB | {} |", with_limit(mebibytes, SIDECAR_MAX, 2));
     Ok(())
 }
 

@@ -55,10 +55,12 @@ const REQUEST_ROWS: [Row; 10] = [
     cost("CPU per byte, ns", 2),
     FAILED,
 ];
-const MEMORY_ROWS: [Row; 2] = [cost("memory without connections, MB", 1), cost("memory per idle connection, KiB", 1)];
+const EMPTY_MEMORY: Row = cost("memory without connections, MB", 1);
+const CONNECTION_MEMORY: Row = cost("memory per idle connection, KiB", 1);
 /// The goal is three quarters of HAProxy's CPU.
 const BARE_ROWS: [Row; 3] = [rate("requests/s", 0), cost("CPU per request, µs", 1).target(1.33), FAILED];
-const GRPC_ROWS: [Row; 3] = [rate("calls/s", 0), cost("CPU per call, µs", 1), FAILED];
+/// The goal is 0.85 of HAProxy's CPU.
+const GRPC_ROWS: [Row; 3] = [rate("calls/s", 0), cost("CPU per call, µs", 1).target(1.18), FAILED];
 
 /// The protocol of the measured service.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -184,8 +186,9 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
             continue;
         }
 
-        // First, while no other load has left memory behind.
-        table.measure(protocol.title(), &MEMORY_ROWS, 1, |at| idle_memory(&pairs[at], flags))?;
+        // First, while no other load has left memory behind. With 1,000 TCP connections, a sidecar should have 11.5 MiB.
+        let memory_rows = [EMPTY_MEMORY, CONNECTION_MEMORY.limit(if protocol == Protocol::Tcp { 16.6 } else { 4.0 })];
+        table.measure(protocol.title(), &memory_rows, 1, |at| idle_memory(&pairs[at], flags))?;
         let bulk_pairs = [&pairs[0], &pairs[1], &haproxy(0, haproxy::BULK_BUFFER)?, &haproxy(1, haproxy::BULK_BUFFER)?];
         table.measure(protocol.title(), &REQUEST_ROWS, flags.rounds, |at| {
             round(&pairs[at], bulk_pairs[at], &application, duration)
@@ -277,7 +280,7 @@ fn round(
 }
 
 /// The pair's private memory in MB, and the KiB that each idle connection adds after it has carried [`CARRIED`].
-fn idle_memory(pair: &Pair, flags: &Flags) -> anyhow::Result<[f64; MEMORY_ROWS.len()]> {
+fn idle_memory(pair: &Pair, flags: &Flags) -> anyhow::Result<[f64; 2]> {
     let before = pair.private_memory()?;
     let open = traffic::open(pair.upstream, flags.idle_connections, CARRIED)?;
     std::thread::sleep(REST);

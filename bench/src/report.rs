@@ -19,6 +19,13 @@ pub(crate) fn heading(lictor: &Path) {
     println!("\n| what | value |\n|---|---|\n| machine | {processors} cores, {} |\n", model.unwrap_or("unknown model"));
 }
 
+/// Two cells of a table: `value`, with a mark if it exceeds `limit`, and that limit.
+pub(crate) fn with_limit(value: f64, limit: f64, digits: usize) -> String {
+    let mark = if value > limit { " **missed**" } else { "" };
+
+    format!("{}{mark} | {}", number(value, digits), number(limit, digits))
+}
+
 /// The median, which one slow round does not move.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);

@@ -22,9 +22,10 @@ use crate::workspace::Workspace;
 use crate::{install, kubernetes, package, process};
 
 /// The name of each step, and its arguments of `lictor-bench`.
-const STEPS: [(&str, &str); 15] = [
+const STEPS: [(&str, &str); 17] = [
     ("proxy", "proxy --rounds 9 --seconds 1"),
     ("reuse", "reuse"),
+    (DISKLESS_STEP, "egress"),
     (GO_STEP, "resilience"),
     ("gateway", "gateway --rounds 9 --seconds 1"),
     ("history", "history"),
@@ -36,6 +37,7 @@ const STEPS: [(&str, &str); 15] = [
     ("growth", "growth"),
     ("address-table", "address-table"),
     ("catalog-sync", "catalog-sync"),
+    ("fleet-2000", "fleet --pods 2000 --real 3 --limit 300 --phases stop"),
     ("fleet-5000", "fleet --pods 5000 --real 3 --limit 300"),
     ("fleet-10000", "fleet --pods 10000 --real 3 --limit 300 --phases idle,leader,rolling-restart,full-restart"),
 ];
@@ -43,6 +45,8 @@ const STEPS: [(&str, &str); 15] = [
 const CONSUL_STEPS: [&str; 2] = ["compare", "dns"];
 /// The step that runs etcd.
 const ETCD_STEP: &str = "compare";
+/// The step that starts no process, and so takes no directory.
+const DISKLESS_STEP: &str = "egress";
 /// The step whose load is a Go program.
 const GO_STEP: &str = "resilience";
 /// Names a newer Consul than Debian's. `tests/src/consul.rs` reads it for `lictor-bench`.
@@ -120,8 +124,10 @@ fn named_consul_suffix() -> Result<String> {
 fn run_step(workspace: &Workspace, directory: &Path, name: &str, arguments: &str, output: &Path) -> Result<()> {
     let mut command = Command::new(directory.join("lictor-bench"));
     command.current_dir(&workspace.root).env("LICTOR_CACHE", &workspace.cache).args(arguments.split(' '));
-    // The default directory may be a tmpfs.
-    command.arg("--directory").arg(directory);
+    if name != DISKLESS_STEP {
+        // The default directory may be a tmpfs.
+        command.arg("--directory").arg(directory);
+    }
     if name == GO_STEP {
         let go = install::go(workspace)?;
         command.env("PATH", process::path_with(go.parent().context("Go is in no directory")?.to_owned())?);
