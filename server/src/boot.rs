@@ -109,7 +109,7 @@ pub struct RunningAgent {
 
 enum Mode {
     Server(Box<Server>),
-    Client(ClientAgent),
+    Client(Box<ClientAgent>),
 }
 
 impl RunningAgent {
@@ -189,7 +189,7 @@ pub fn run_agent(config: Config, deps: ServerDeps) -> Boxed<'static, Result<Runn
         }
         let client = start_client(config, deps).await?;
         let (agent, listeners) = (Arc::clone(&client.agent), client.doors.clone());
-        Ok(RunningAgent { agent, doors: listeners, mode: Mode::Client(client) })
+        Ok(RunningAgent { agent, doors: listeners, mode: Mode::Client(Box::new(client)) })
     })
 }
 

@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
+use lictor_runtime::Tasks;
 use lictor_tests::process::{START_LIMIT, next_address};
 use lictor_tests::{Agent, eventually, http};
 use serde_json::{Value, json};
@@ -104,12 +105,15 @@ impl Machines {
     }
 }
 
-/// An application that accepts connections until it is aborted.
-fn application(address: SocketAddr) -> tokio::task::JoinHandle<()> {
+/// An application that accepts connections until its tasks are cancelled.
+fn application(address: SocketAddr) -> Tasks {
     let listener = TcpListener::bind(address).expect("a free port");
     listener.set_nonblocking(true).expect("a socket");
     let listener = tokio::net::TcpListener::from_std(listener).expect("a runtime");
-    tokio::spawn(async move { while listener.accept().await.is_ok() {} })
+
+    let tasks = Tasks::new();
+    tasks.spawn(async move { while listener.accept().await.is_ok() {} });
+    tasks
 }
 
 fn free_address() -> SocketAddr {
@@ -123,7 +127,7 @@ async fn instance_of_an_agent_without_a_token_passes_only_while_its_check_does()
     let mut machines = Machines::start(a, b).await;
 
     machines.delete_token().await;
-    first.abort();
+    first.cancel();
     machines.serve(&["b"]).await;
 
     // A new leader neither forgets the failure nor extends it.
@@ -163,7 +167,8 @@ async fn check_that_fails_only_for_want_of_a_token_leaves_its_instance_in_servic
         let response = http::send(&agent, SECRET, "PUT /v1/agent/service/register", &instance).await;
         assert_eq!(response.expect("a response").status, 200);
     }
-    let renewals = tokio::spawn(async move {
+    let renewals = Tasks::new();
+    renewals.spawn(async move {
         loop {
             let _ = http::send(&agent, SECRET, "PUT /v1/agent/check/pass/service:ttl", "").await;
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -172,11 +177,11 @@ async fn check_that_fails_only_for_want_of_a_token_leaves_its_instance_in_servic
     machines.serve(&["a", "b", "ttl", "via"]).await;
 
     machines.delete_token().await;
-    first.abort();
+    first.cancel();
     machines.serve(&["b", "ttl", "via"]).await;
     machines.go_on_serving(&["b", "ttl", "via"]).await;
 
-    renewals.abort();
+    renewals.cancel();
     machines.serve(&["b"]).await;
 }
 
@@ -191,7 +196,7 @@ async fn instance_of_an_agent_that_only_gossips_passes_only_while_its_check_does
     machines.client.kill();
     machines.client.variable("XDG_STATE_HOME", stranger.to_str().expect("a path"));
     machines.client.start();
-    first.abort();
+    first.cancel();
     machines.serve(&["b"]).await;
 
     let _first = application(a);
