@@ -45,6 +45,8 @@ pub(crate) async fn watch(datacenter: Arc<ServerDatacenter>, longest_election: D
                     .collect();
                 entries.join(", ")
             };
+            // A joint consensus can need more than a majority of all voters, as it does after `peers.json`.
+            let needed = if members.changing { "every voter" } else { "a majority of servers" };
             tracing::error!(
                 role = ?status.role,
                 term = status.term,
@@ -57,8 +59,8 @@ pub(crate) async fn watch(datacenter: Arc<ServerDatacenter>, longest_election: D
                 learners = %list(&members.learners),
                 joint_consensus = members.changing,
                 last_contact = ?datacenter.consensus.last_contact(),
-                "no leader for {limit:?} or longer, which is {TIMES} times the longest election: check that a \
-                 majority of servers is running and reachable on the server port"
+                "no leader for {limit:?} or longer, which is {TIMES} times the longest election: check that {needed} \
+                 is running and reachable on the server port"
             );
         }
     };

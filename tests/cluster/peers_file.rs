@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_tests::{TestCluster, eventually};
+use lictor_tests::{Agent, TestCluster, eventually};
 use serde_json::{Value, json};
 
 use crate::journal::{Writers, everything, nothing_is_lost};
@@ -82,4 +82,63 @@ async fn peers_file_recovers_quorum_and_is_used_once() {
         if servers.as_array().map(Vec::len) == Some(3) { Ok(()) } else { Err(servers.to_string()) }
     })
     .await;
+}
+
+/// The entry of `server` in `peers.json`.
+async fn peer(server: &Agent) -> Value {
+    let (agent, _) = server.client().get_json::<Value>("/v1/agent/self", &[]).await.expect("agent/self");
+
+    json!({"id": agent["Config"]["NodeID"], "address": format!("{}:8300", server.address), "non_voter": false})
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stale_majority_loses_no_write_of_the_newest_survivor() {
+    // Autopilot would remove the stale servers while they are down.
+    let mut cluster = TestCluster::start_with(5, &["-hcl=autopilot { cleanup_dead_servers = false }".to_owned()]).await;
+    let leader = cluster.leader().await;
+    cluster.servers.swap(0, leader);
+    eventually("five servers vote", RETURN_LIMIT, || async {
+        let voters = cluster.servers[0].client().get_json::<Vec<String>>("/v1/status/peers", &[]).await;
+        let (voters, _) = voters.map_err(|error| error.to_string())?;
+        if voters.len() == 5 { Ok(()) } else { Err(format!("{voters:?}")) }
+    })
+    .await;
+
+    let mut peers = Vec::new();
+    for server in &cluster.servers[2..] {
+        peers.push(peer(server).await);
+    }
+
+    // Without the last two servers, each write needs all of the first three.
+    cluster.servers[3..].iter_mut().for_each(Agent::kill);
+    let writers = Writers::start(&cluster.servers[0].client());
+    writers.journal.until_more(WRITES).await;
+    let acknowledged = writers.stop().await;
+    cluster.servers[..3].iter_mut().for_each(Agent::kill);
+
+    for server in &cluster.servers[2..] {
+        let file = cluster.directory.path().join(&server.name).join("raft/peers.json");
+        std::fs::write(file, json!(peers).to_string()).expect("the file");
+    }
+    cluster.servers[3..].iter_mut().for_each(Agent::start);
+    eventually("the stale servers report what they wait for", RETURN_LIMIT, || async {
+        let log = cluster.servers[3].log();
+        if log.contains("check that every voter is running") { Ok(()) } else { Err(cluster.servers[3].log_tail()) }
+    })
+    .await;
+
+    cluster.servers[2].start();
+    eventually("the leader no longer needs every voter", RETURN_LIMIT, || async {
+        let log = cluster.servers[2].log();
+        if log.contains("completed an interrupted change") { Ok(()) } else { Err(cluster.servers[2].log_tail()) }
+    })
+    .await;
+
+    cluster.servers[2].kill();
+    eventually("a majority takes writes", RETURN_LIMIT, || async {
+        let write = cluster.servers[3].client().put_bytes("/v1/kv/majority", &[], Bytes::from_static(b"1")).await;
+        write.map_err(|error| error.to_string())
+    })
+    .await;
+    nothing_is_lost(&cluster.servers[3..], &acknowledged).await;
 }

@@ -59,7 +59,7 @@ pub(crate) async fn establish(datacenter: &ServerDatacenter) -> Result<(), ApiEr
 async fn review(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
     let members = datacenter.consensus.membership();
     if members.changing {
-        return Ok(());
+        return datacenter.consensus.complete_change().await.map_err(raft_address::refuse);
     }
     let store = datacenter.published.load();
     let own = datacenter.consensus.id();

@@ -137,6 +137,26 @@ impl Consensus {
         self.confirmed(self.inner.raft.change_membership(ChangeMembers::ReplaceAllVoters(ids), retain)).await
     }
 
+    /// Completes a change of voters that has stopped in its joint consensus, after a timeout or under another leader.
+    /// Voters that the change demotes become learners. Does nothing while a change of this server is in progress.
+    ///
+    /// # Errors
+    /// See [`MembershipError`].
+    pub(crate) async fn complete_change(&self) -> Result<(), MembershipError> {
+        let Ok(_exclusive) = self.inner.changes.try_write() else { return Ok(()) };
+        let stored = self.inner.metrics.borrow_watched().membership_config.clone();
+        let [_, .., target] = &stored.membership().get_joint_config()[..] else { return Ok(()) };
+
+        // The library waits for the joint membership's commit, and for that of an entry of this term.
+        let change = self.inner.raft.change_membership(ChangeMembers::ReplaceAllVoters(target.clone()), true);
+        match self.within_deadline(change).await {
+            Ok(()) => tracing::info!(voters = target.len(), "completed an interrupted change of the Raft voters"),
+            Err(MembershipError::InProgress) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
     /// Removes a server, voter or learner. A leader that removes itself gives its leadership away afterwards. The id
     /// must never join again.
     ///
@@ -192,6 +212,12 @@ impl Consensus {
     }
 
     async fn confirmed(&self, change: impl Future<Output = Change>) -> Result<(), MembershipError> {
+        let _shared = self.inner.changes.read().await;
+
+        self.within_deadline(change).await
+    }
+
+    async fn within_deadline(&self, change: impl Future<Output = Change>) -> Result<(), MembershipError> {
         // A change of voters is two entries, hence twice the time of one.
         let limit = self.inner.settings.deadline * 2;
         let Ok(changed) = timeout(limit, change).await else {

@@ -56,7 +56,7 @@ use lictor_runtime::{Bug, PeerIdentity, Stream, Tasks};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Raft, RaftMetrics, ServerState};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{RwLock, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -133,6 +133,8 @@ struct Inner {
     waiters: mpsc::Sender<Waiter>,
     /// Set during a leadership transfer, when the lease must not be used.
     transferring: watch::Sender<Option<Instant>>,
+    /// Shared by the membership changes in progress, so that none is mistaken for an interrupted one.
+    changes: RwLock<()>,
     compaction: watch::Sender<RaftLog>,
     /// Set on a leader whose quorum needs a follower with a full disk.
     quorum_lacks_space: AtomicBool,
@@ -268,6 +270,7 @@ impl Consensus {
                 proposals,
                 waiters,
                 transferring,
+                changes: RwLock::new(()),
                 compaction,
                 quorum_lacks_space: AtomicBool::new(false),
                 threads,

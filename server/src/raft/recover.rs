@@ -6,9 +6,9 @@
 //! survivor.
 //!
 //! Several survivors may each get the same membership. Their new entries then rank as their logs did before, so that
-//! the election still prefers the newest log.
+//! the election still prefers the newest log, and the first election needs the vote of that log's holder.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -132,7 +132,7 @@ impl Survivor {
             (leader, vote_after(leader.term))
         };
 
-        let config = vec![voters.keys().copied().collect()];
+        let config = voter_sets(&self.holding.members, voters.keys().copied().collect());
         let nodes: BTreeMap<ServerId, Server> = voters.into_iter().chain(learners).collect();
         let membership =
             RaftMembership::new(config, nodes).map_err(|error| RecoverError::Members(error.to_string()))?;
@@ -172,6 +172,28 @@ impl Survivor {
         }
         Ok(())
     }
+}
+
+/// The sets of which the first election needs a majority each. Its leader then changes to the last, `voters`.
+///
+/// A majority of `voters` alone could lack the only survivor that has an acknowledged write.
+fn voter_sets(former: &Membership, voters: BTreeSet<ServerId>) -> Vec<BTreeSet<ServerId>> {
+    let former_voters = BTreeSet::from_iter(former.voters.iter().map(|member| member.id));
+
+    // A majority of one or two is all of them. And if the voters stay, each majority has every acknowledged write.
+    let have_all_survived = !former.changing && former_voters.is_subset(&voters);
+    if voters.len() <= 2 || (have_all_survived && former_voters == voters) {
+        return vec![voters];
+    }
+    if have_all_survived {
+        return vec![former_voters, voters];
+    }
+
+    // A learner can have writes that only lost voters had besides.
+    let survivors = former.voters.iter().chain(&former.learners).filter(|member| voters.contains(&member.id));
+    let mut sets = Vec::from_iter(survivors.map(|member| BTreeSet::from([member.id])));
+    sets.push(voters);
+    sets
 }
 
 /// The leader ID for the entries that a recovery appends after `last`.

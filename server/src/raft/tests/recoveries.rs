@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_runtime::SeededRng;
+use lictor_runtime::fs::MemoryFs;
 use tokio::time::sleep;
 
-use super::harness::{Node, leader_of, members, settings, three};
+use super::harness::{Network, Node, leader_of, members, settings, three};
 use crate::raft::{DataDirectory, Survivor};
 
-fn recover(node: &Node, voters: [&Node; 2]) {
+fn recover<const N: usize>(node: &Node, voters: [&Node; N]) {
     let directory = DataDirectory::open(Arc::new(node.fs.clone()), Path::new("/data"), &SeededRng::new(1)).unwrap();
     Survivor::of(&directory).unwrap().recover(members(voters), BTreeMap::new(), &[]).unwrap();
 }
@@ -46,5 +47,84 @@ async fn survivor_with_the_newest_log_leads_whatever_its_id() {
         for survivor in &survivors {
             survivor.kill().await;
         }
+    }
+}
+
+/// Starts five servers, with the leader first.
+async fn five() -> Vec<Node> {
+    crate::raft::seed_randomness(7);
+    let network = Network::default();
+    let mut nodes = Vec::new();
+    for seed in 1..=5 {
+        nodes.push(Node::start(&network, seed, MemoryFs::new(), settings()).await);
+    }
+
+    nodes[0].consensus.initialize(members(&nodes)).await.unwrap();
+    let leader = leader_of(&nodes).await;
+    nodes.swap(0, leader);
+    nodes
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_majority_waits_for_the_newest_survivor() {
+    let nodes = five().await;
+    let [leader, lost, newest, stale, other_stale] = &nodes[..] else { unreachable!() };
+    leader.propose("shared").await.unwrap();
+    for node in [stale, other_stale] {
+        node.catch_up(leader).await;
+        node.kill().await;
+    }
+
+    leader.propose("acknowledged").await.unwrap();
+    let acknowledged = leader.held();
+    for node in [leader, lost, newest] {
+        node.kill().await;
+    }
+
+    let listed = [newest, stale, other_stale];
+    for node in listed {
+        recover(node, listed);
+    }
+    let mut survivors = vec![stale.restart().await, other_stale.restart().await];
+    sleep(Duration::from_secs(30)).await;
+    assert!(survivors.iter().all(|survivor| survivor.consensus.leader().borrow().is_none()));
+
+    survivors.push(newest.restart().await);
+    let elected = survivors.remove(leader_of(&survivors).await);
+    elected.propose("after").await.unwrap();
+    for survivor in &survivors {
+        survivor.catch_up(&elected).await;
+        assert!(survivor.held().starts_with(&acknowledged));
+    }
+
+    // From then on a majority suffices.
+    elected.consensus.complete_change().await.unwrap();
+    elected.kill().await;
+    survivors[0].leader_not(Some(elected.id)).await;
+    survivors[leader_of(&survivors).await].propose("without the newest").await.unwrap();
+    for survivor in &survivors {
+        survivor.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn majority_suffices_if_the_voters_stay() {
+    let (_network, nodes) = three(settings()).await;
+    nodes[0].propose("acknowledged").await.unwrap();
+    let acknowledged = nodes[0].held();
+    for node in &nodes {
+        node.kill().await;
+    }
+
+    let listed = [&nodes[0], &nodes[1], &nodes[2]];
+    recover(&nodes[1], listed);
+    recover(&nodes[2], listed);
+    let survivors = [nodes[1].restart().await, nodes[2].restart().await];
+    let leader = &survivors[leader_of(&survivors).await];
+    leader.propose("after").await.unwrap();
+
+    assert!(leader.held().starts_with(&acknowledged));
+    for survivor in &survivors {
+        survivor.kill().await;
     }
 }
