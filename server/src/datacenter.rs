@@ -66,7 +66,6 @@ use crate::namespaces::Namespaces;
 use crate::options::ServerOptions;
 use crate::peering::Peerings;
 use crate::permissions::Permissions;
-use crate::policy_hold::Reader;
 use crate::raft::Consensus;
 use crate::raft_operations::RaftOperations;
 use crate::registrations::Registrations;
@@ -264,7 +263,7 @@ impl ServerDatacenter {
             RequestBody::Relay(writes) => Ok(Response::Relayed(self.write_each(&writes, forwarded).await)),
             RequestBody::Read(ReadRequest { query, freshness, at_least }) => {
                 self.cluster.catch_up(at_least.unwrap_or(Index(0))).await?;
-                let read = self.read_here(credential, query, freshness, Reader::OtherAgent).await;
+                let read = self.read_here(credential, query, freshness).await;
                 read.inspect_err(|error| self.audit_log.log_denial(credential, "read", error)).map(Response::Read)
             }
             RequestBody::Operate(operation) if forwarded => {
@@ -324,7 +323,7 @@ impl Datacenter for ServerDatacenter {
         query: ExtendedQuery,
         options: QueryOptions,
     ) -> Boxed<'a, InquiryResponse> {
-        Box::pin(self.inquire_here(credential, query, options, Reader::OwnAgent))
+        Box::pin(self.inquire_here(credential, query, options))
     }
 
     fn traffic<'a>(&'a self, credential: &'a Credential, call: TrafficCall) -> Boxed<'a, TrafficResponse> {

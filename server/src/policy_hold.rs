@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_rpc::extension::ExtendedQuery;
+use lictor_rpc::origin;
 use lictor_state::Store;
 use lictor_state::access::{Authorized, LeaderTask};
 use lictor_state::published::Published;
@@ -30,13 +31,6 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PolicyHold {
     marker: Option<PathBuf>,
-}
-
-/// The agent from which a read comes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reader {
-    OwnAgent,
-    OtherAgent,
 }
 
 /// Shows that no hold was active when a read began.
@@ -84,16 +78,17 @@ impl PolicyHold {
         published: &Published,
         permissions: &Permissions,
         credential: &Credential,
-        reader: Reader,
     ) -> Result<Option<Admitted>, Held> {
         if !self.is_possible() {
             return Ok(None);
         }
 
-        // The operator must read the restored policy to correct it. A replication token can write ACLs too, but its
-        // reads come from another agent.
+        // The operator must read the restored policy to correct it. Its token does not suffice, because a proxy, an
+        // application or a secondary datacenter can have such a token too.
         let management = Requirement::write(Resource::Acl, "");
-        if reader == Reader::OwnAgent && permissions.resolve(credential).is_ok_and(|rules| rules.allows(&management)) {
+        if origin::current().reads_unsynced_policy
+            && permissions.resolve(credential).is_ok_and(|rules| rules.allows(&management))
+        {
             return Ok(None);
         }
 

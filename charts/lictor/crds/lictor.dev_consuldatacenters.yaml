@@ -825,6 +825,12 @@ spec:
                   Stops all servers and keeps everything else. Pods that need a sidecar are
                   rejected meanwhile.
                 type: boolean
+              holdPolicyAfterRestore:
+                description: |-
+                  Whether proxies retain their policy after a restore until the operator has synced it; by default they do. With
+                  false, the snapshot's policy applies at once, which can allow calls that you have forbidden since the backup.
+                nullable: true
+                type: boolean
               image:
                 description: |-
                   Container image of the servers and sidecars. Defaults to the operator's image, so an operator upgrade also
@@ -2870,6 +2876,12 @@ spec:
                 description: >-
                   Stops all servers and keeps everything else. Pods that need a sidecar are
                   rejected meanwhile.
+                type: boolean
+              holdPolicyAfterRestore:
+                description: |-
+                  Whether proxies retain their policy after a restore until the operator has synced it; by default they do. With
+                  false, the snapshot's policy applies at once, which can allow calls that you have forbidden since the backup.
+                nullable: true
                 type: boolean
               image:
                 description: |-

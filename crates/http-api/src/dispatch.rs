@@ -18,7 +18,7 @@ use lictor_agent_core::client_address::ClientAddress;
 use lictor_rpc::limits::fair_queue;
 use lictor_rpc::{origin, relay};
 use lictor_types::ApiError;
-use lictor_types::history::{Origin, USER_PARAMETER};
+use lictor_types::history::{Origin, UNSYNCED_POLICY_PARAMETER, USER_PARAMETER};
 use tokio::time::Instant;
 use tower::ServiceExt;
 use tower_http::compression::predicate::{NotForContentType, Predicate, SizeAbove};
@@ -137,9 +137,15 @@ impl Api {
 fn origin_of(request: &Request) -> Origin {
     let mut origin = Origin::default();
     origin.address = request.extensions().get::<ClientAddress>().map(|client| client.0.to_canonical());
-    let query = request.uri().query().filter(|query| query.contains(USER_PARAMETER));
-    // The handler reports an invalid query.
-    origin.user = query.and_then(|query| Some(Params::parse(Some(query)).ok()?.text(USER_PARAMETER)?.to_owned()));
+
+    // Few queries have these parameters, so the others are not parsed here. The handler reports an invalid query.
+    let query = request.uri().query().unwrap_or_default();
+    if (query.contains(USER_PARAMETER) || query.contains(UNSYNCED_POLICY_PARAMETER))
+        && let Ok(params) = Params::parse(Some(query))
+    {
+        origin.user = params.text(USER_PARAMETER).map(str::to_owned);
+        origin.reads_unsynced_policy = params.text(UNSYNCED_POLICY_PARAMETER) == Some("true");
+    }
     origin
 }
 

@@ -17,6 +17,9 @@ pub const FEATURE: &str = "change-history";
 pub const PATH: &str = "/v1/changes";
 /// The query parameter of a write that names [`Origin::user`].
 pub const USER_PARAMETER: &str = "applied-by";
+/// The query parameter that sets [`Origin::reads_unsynced_policy`].
+#[doc(hidden)]
+pub const UNSYNCED_POLICY_PARAMETER: &str = "unsynced-policy";
 /// The environment variable from which the CLI takes [`USER_PARAMETER`].
 pub const USER_VARIABLE: &str = "LICTOR_APPLIED_BY";
 /// The accessor of the token with which the operator writes.
@@ -82,6 +85,12 @@ pub struct Origin {
     #[n(5)]
     #[doc(hidden)]
     pub leaving_node_id: Option<Box<str>>,
+    /// Whether the caller requests restored policy that the operator has not synced yet. It counts only from a token
+    /// with `acl:write`.
+    #[n(6)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[doc(hidden)]
+    pub reads_unsynced_policy: bool,
 }
 
 /// Who made a change.

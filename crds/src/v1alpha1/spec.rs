@@ -159,6 +159,12 @@ pub struct ConsulDatacenterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub post_quantum: Option<bool>,
 
+    /// Whether proxies retain their policy after a restore until the operator has synced it; by default they do. With
+    /// false, the snapshot's policy applies at once, which can allow calls that you have forbidden since the backup.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold_policy_after_restore: Option<bool>,
+
     /// The cert-manager issuer that signs the mesh CA. The CA's key stays in the servers. Removing this returns to a
     /// generated root.
     #[serde(default, skip_serializing_if = "Option::is_none")]

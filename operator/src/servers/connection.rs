@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::Method;
 use lictor_client::{Client, ClientError, ClientSettings};
 use lictor_runtime::transport::Boxed;
-use lictor_types::history::USER_PARAMETER;
+use lictor_types::history::{UNSYNCED_POLICY_PARAMETER, USER_PARAMETER};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -114,7 +114,9 @@ impl Connector for Https {
                 token: Some(token.to_owned()),
                 ..ClientSettings::default()
             };
-            Client::new(settings).map(Arc::new)
+            // After a restore, the operator must read the policy that the servers withhold, in order to correct it.
+            Client::new(settings)
+                .map(|client| Arc::new(client.with_parameter(UNSYNCED_POLICY_PARAMETER, "true".into())))
         };
         if !credentials.is_management {
             return Ok(client(&credentials.token)?);

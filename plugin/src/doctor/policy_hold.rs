@@ -17,7 +17,7 @@ pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter) -> Result<
         return Ok(Vec::new());
     }
 
-    // The read is anonymous, because the management token is exempt from the hold.
+    // The read is anonymous, so that the check needs no access to the management token.
     let servers = Servers::connect_to(cluster, remote(datacenter, None), None).await?;
     let read = servers.client.find_json::<IgnoredAny>("/v1/connect/intentions", &[]).await;
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::ServerDatacenter;
 use super::reads::WATCH_DELAY;
-use crate::policy_hold::{self, Reader};
+use crate::policy_hold;
 
 /// How long a read of peerings waits for the leader's view of their streams.
 const STATUS_LIMIT: Duration = Duration::from_millis(500);
@@ -24,7 +24,6 @@ impl ServerDatacenter {
         credential: &Credential,
         query: ExtendedQuery,
         options: QueryOptions,
-        reader: Reader,
     ) -> InquiryResponse {
         // A listing that has begun is not limited, and needs no leader.
         if let ExtendedQuery::KvPage(query, cursor @ Some(_), _) = query {
@@ -48,7 +47,7 @@ impl ServerDatacenter {
         Box::pin(self.cluster.barrier(options.consistency)).await?;
         self.cluster.wait_for_setup().await;
         let admitted = if policy_hold::covers_extended(&query) {
-            self.options.policy_hold.admit_read(&self.published, &self.permissions, credential, reader)?
+            self.options.policy_hold.admit_read(&self.published, &self.permissions, credential)?
         } else {
             None
         };

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::ServerDatacenter;
 use super::unchanged::Baseline;
 use crate::kv_listings::{UNPAGED_BYTES_MAX, is_listing};
-use crate::policy_hold::{self, Reader};
+use crate::policy_hold;
 
 /// The minimum duration of a blocking query. It coalesces updates for clients that watch rapidly changing data.
 pub(super) const WATCH_DELAY: Duration = Duration::from_millis(10);
@@ -37,7 +37,7 @@ impl ServerDatacenter {
         {
             tracing::debug!(%error, "serving a stale read that may lack acknowledged writes");
         }
-        self.read_here(credential, query, freshness, Reader::OwnAgent).await
+        self.read_here(credential, query, freshness).await
     }
 
     pub(super) async fn read_here(
@@ -45,7 +45,6 @@ impl ServerDatacenter {
         credential: &Credential,
         query: Query,
         freshness: QueryOptions,
-        reader: Reader,
     ) -> Result<Read, ApiError> {
         self.admission.read()?;
         self.options.admit_query(&query)?;
@@ -58,7 +57,7 @@ impl ServerDatacenter {
 
         let hold = &self.options.policy_hold;
         let admitted = if policy_hold::covers(&query) {
-            hold.admit_read(&self.published, &self.permissions, credential, reader)?
+            hold.admit_read(&self.published, &self.permissions, credential)?
         } else {
             None
         };

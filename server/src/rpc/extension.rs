@@ -7,7 +7,6 @@ use lictor_types::{ApiError, encoding};
 
 use crate::admission::on_behalf_of;
 use crate::datacenter::ServerDatacenter;
-use crate::policy_hold::Reader;
 
 pub(super) async fn execute(
     datacenter: &ServerDatacenter,
@@ -46,17 +45,10 @@ pub(super) async fn inquire(
         (PeerIdentity::ServerElsewhere { .. }, None) => {
             // As for other reads of a remote datacenter, an unknown token is anonymous.
             let is_unknown = datacenter.permissions.resolve(&credential).is_err();
-            datacenter
-                .inquire_here(
-                    &if is_unknown { Default::default() } else { credential },
-                    query,
-                    options,
-                    Reader::OtherAgent,
-                )
-                .await
+            datacenter.inquire_here(&if is_unknown { Default::default() } else { credential }, query, options).await
         }
         (PeerIdentity::Client { .. } | PeerIdentity::Server, None) => {
-            on_behalf_of(peer, datacenter.inquire_here(&credential, query, options, Reader::OtherAgent)).await
+            on_behalf_of(peer, datacenter.inquire_here(&credential, query, options)).await
         }
         _ => Err(ApiError::permission_denied("only the agents of this datacenter may send this request")),
     }

@@ -14,6 +14,8 @@ use crate::{call, succeed};
 
 const INTENTION: &str = "PUT /v1/connect/intentions/exact?source=web&destination=api";
 const MATCH: &str = "GET /v1/connect/intentions/match?by=destination&name=api";
+const AUTHORIZE: &str = "POST /v1/agent/connect/authorize";
+const CALL: &str = r#"{"Target": "api", "ClientCertURI": "spiffe://any.consul/ns/default/dc/dc1/svc/web"}"#;
 const RELEASE: &str = "PUT /v1/kv/lictor/federation/policy-synced";
 /// Far longer than a proxy needs to follow an intention.
 const OBSERVATION: Duration = Duration::from_secs(3);
@@ -37,9 +39,9 @@ async fn assert_stays_denied(upstream: SocketAddr, when: &str) {
     }
 }
 
-async fn wait_for_match(agent: &Agent, status: u16, content: &str) {
-    eventually("the intentions of api", AGREE_LIMIT, || async {
-        let response = call(agent, MATCH, "").await;
+async fn wait_for_response(agent: &Agent, request: &str, body: &str, status: u16, content: &str) {
+    eventually(request, AGREE_LIMIT, || async {
+        let response = call(agent, request, body).await;
         if response.status == status && response.body.contains(content) { Ok(()) } else { Err(response.body) }
     })
     .await;
@@ -69,21 +71,25 @@ async fn restore_allows_no_call_before_the_operator_has_synced() {
 
     done(&snapshot("restore", &cluster.client, &backup));
     assert_stays_denied(upstream, "after the restore").await;
-    wait_for_match(&cluster.client, 500, "policy-synced").await;
+    wait_for_response(&cluster.client, MATCH, "", 500, "policy-synced").await;
 
     cluster.servers.iter_mut().for_each(Agent::kill);
     cluster.servers.iter_mut().for_each(Agent::start);
     cluster.leader().await;
-    wait_for_match(&cluster.client, 500, "policy-synced").await;
+    wait_for_response(&cluster.client, MATCH, "", 500, "policy-synced").await;
     assert_stays_denied(upstream, "after a restart of the servers").await;
 
+    // A management token at a server gets no decision either.
+    wait_for_response(&cluster.servers[0], AUTHORIZE, CALL, 500, "policy-synced").await;
+    wait_for_response(&cluster.servers[0], MATCH, "", 500, "policy-synced").await;
+
     // The operator reads and corrects the restored intention.
-    wait_for_match(&cluster.servers[0], 200, "allow").await;
-    succeed(&cluster.servers[0], INTENTION, r#"{"Action": "deny"}"#).await;
+    wait_for_response(&cluster.servers[0], &format!("{MATCH}&unsynced-policy=true"), "", 200, "allow").await;
+    succeed(&cluster.servers[0], &format!("{INTENTION}&unsynced-policy=true"), r#"{"Action": "deny"}"#).await;
     let error = call(&cluster.client, MATCH, "").await.body;
     let index = error.split_whitespace().last().expect("the error ends with a command");
     succeed(&cluster.servers[0], RELEASE, index).await;
-    wait_for_match(&cluster.client, 200, "deny").await;
+    wait_for_response(&cluster.client, MATCH, "", 200, "deny").await;
     assert_stays_denied(upstream, "after the sync").await;
 
     // Without an operator, the snapshot's intention applies.

@@ -330,4 +330,8 @@ async fn config_maps_reflect_spec() {
     assert_eq!(login["audience"], "lictor://consul/dc1");
     assert_eq!(login["bindings"][0]["service_account"], "web");
     assert_eq!(cluster.file("dc1-login", "hold-policy"), true);
+
+    cluster.edit(json!({ "holdPolicyAfterRestore": false }));
+    cluster.pass().await.expect("a pass");
+    assert_eq!(cluster.core("configmaps/dc1-login")["data"].get("hold-policy"), None);
 }

@@ -164,7 +164,9 @@ pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
     }
 
     let mut config_map = config_map(datacenter, names.login(), LOGIN_FILE, &content);
-    config_map.data.get_or_insert_default().insert(HOLD_POLICY_FILE.to_owned(), "true\n".to_owned());
+    if datacenter.spec.hold_policy_after_restore != Some(false) {
+        config_map.data.get_or_insert_default().insert(HOLD_POLICY_FILE.to_owned(), "true\n".to_owned());
+    }
     config_map
 }
 

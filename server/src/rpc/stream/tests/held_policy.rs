@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::options::ServerOptions;
-use crate::policy_hold::{PolicyHold, Reader, SYNCED_KEY};
+use crate::policy_hold::{PolicyHold, SYNCED_KEY};
 
 /// A server with an operator's file.
 struct Managed {
@@ -114,7 +114,7 @@ async fn stream_never_sends_the_policy_of_a_snapshot_that_the_operator_corrects(
 }
 
 #[tokio::test(start_paused = true)]
-async fn blocking_query_fails_at_a_restore_and_only_a_manager_at_the_server_reads() {
+async fn blocking_query_fails_at_a_restore_and_only_a_manager_that_requests_it_reads() {
     let managed = Managed::new(true).await;
     let (fixture, datacenter) = (&managed.fixture, &managed.fixture.server.datacenter);
     let intention_read = || Rule::prefix(Resource::Intention, "", Level::Read);
@@ -131,13 +131,17 @@ async fn blocking_query_fails_at_a_restore_and_only_a_manager_at_the_server_read
     assert!(is_held(&woken), "{woken:?}");
     assert!(is_held(&managed.read_by_rpc("manager", None).await));
 
-    for (secret, is_served) in [("sidecar", false), ("manager", true)] {
-        let read = datacenter.read(&Credential::new(secret), intention_query(), QueryOptions::default()).await;
+    for (secret, is_requested, is_served) in
+        [("sidecar", true, false), ("manager", false, false), ("manager", true, true)]
+    {
+        let credential = Credential::new(secret);
+        let read = datacenter.read(&credential, intention_query(), QueryOptions::default());
+        let read = lictor_rpc::origin::edited(|origin| origin.reads_unsynced_policy = is_requested, read).await;
         assert_eq!(read.is_ok(), is_served, "{secret}: {read:?}");
     }
 
     let (credential, callers) = (Credential::new("sidecar"), ExtendedQuery::PeerCallers("web".into()));
-    let inquiry = datacenter.inquire_here(&credential, callers, QueryOptions::default(), Reader::OtherAgent).await;
+    let inquiry = datacenter.inquire_here(&credential, callers, QueryOptions::default()).await;
     assert!(inquiry.unwrap_err().text.contains(SYNCED_KEY));
 }
 
