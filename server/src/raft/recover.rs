@@ -65,6 +65,8 @@ pub struct Survivor {
     log: Log,
     flusher: Flusher,
     last: LogId,
+    /// Whether the log ends with the entries of a recovery among several survivors, which no leader has followed.
+    is_recovering: bool,
     /// A summary of its Raft data.
     pub holding: Holding,
 }
@@ -82,12 +84,17 @@ impl Survivor {
         let mut last = snapshot.as_ref().and_then(|meta| meta.last_log_id).max(purged);
         let mut membership = snapshot.map(|meta| meta.last_membership.membership().clone());
         let mut next = purged.map_or(0, |purged| purged.index() + 1);
+        let mut recovered_as = None;
         loop {
             let entries = log.read(next, u64::MAX, SCAN_BYTES)?;
             let Some((index, _)) = entries.last() else { break };
             next = index + 1;
             for (_, body) in &entries {
                 let entry = codec::decode_entry(body).map_err(std::io::Error::from)?;
+                let leader = entry.log_id.leader_id;
+                if last.is_some_and(|previous| leader == ranked_successor(previous, directory.server_id())) {
+                    recovered_as = Some(leader);
+                }
                 last = last.max(Some(entry.log_id));
                 if let Payload::Membership(members) = entry.payload {
                     membership = Some(members);
@@ -105,7 +112,7 @@ impl Survivor {
             vote_term: vote.map_or(0, |vote| vote.leader_id.term),
             members: (&membership).into(),
         };
-        Ok(Self { log, flusher, last, holding })
+        Ok(Self { log, flusher, last, is_recovering: recovered_as == Some(last.leader_id), holding })
     }
 
     /// Durably appends the new membership, followed by `envelopes`, to the log.
@@ -128,7 +135,8 @@ impl Survivor {
             let leader = vote_after(self.holding.last.0);
             (leader, leader)
         } else {
-            let leader = ranked_successor(self.last, own);
+            // Another successor would outrank a newer log that was recovered only once.
+            let leader = if self.is_recovering { self.last.leader_id } else { ranked_successor(self.last, own) };
             (leader, vote_after(leader.term))
         };
 
@@ -181,17 +189,12 @@ fn voter_sets(former: &Membership, voters: BTreeSet<ServerId>) -> Vec<BTreeSet<S
     let former_voters = BTreeSet::from_iter(former.voters.iter().map(|member| member.id));
 
     // A majority of one or two is all of them. And if the voters stay, each majority has every acknowledged write.
-    let have_all_survived = !former.changing && former_voters.is_subset(&voters);
-    if voters.len() <= 2 || (have_all_survived && former_voters == voters) {
+    if voters.len() <= 2 || (!former.changing && former_voters == voters) {
         return vec![voters];
     }
-    if have_all_survived {
-        return vec![former_voters, voters];
-    }
 
-    // A learner can have writes that only lost voters had besides.
-    let survivors = former.voters.iter().chain(&former.learners).filter(|member| voters.contains(&member.id));
-    let mut sets = Vec::from_iter(survivors.map(|member| BTreeSet::from([member.id])));
+    // A server that is missing from `former` counts too, because it may have joined while this one was down.
+    let mut sets = Vec::from_iter(voters.iter().map(|voter| BTreeSet::from([*voter])));
     sets.push(voters);
     sets
 }

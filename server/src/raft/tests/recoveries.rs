@@ -18,7 +18,7 @@ fn recover<const N: usize>(node: &Node, voters: [&Node; N]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn survivor_with_the_newest_log_leads_whatever_its_id() {
+async fn survivor_with_the_newest_log_leads_whatever_its_id_and_however_often_the_other_was_recovered() {
     for (stale, newest) in [(1, 2), (2, 1)] {
         let (_network, nodes) = three(settings()).await;
         let (lost, stale, newest) = (&nodes[0], &nodes[stale], &nodes[newest]);
@@ -34,6 +34,8 @@ async fn survivor_with_the_newest_log_leads_whatever_its_id() {
         lost.kill().await;
         newest.kill().await;
 
+        // The user has corrected the first file after starting one server with it.
+        recover(stale, [lost, stale, newest]);
         recover(stale, [stale, newest]);
         recover(newest, [stale, newest]);
         let survivors = [stale.restart().await, newest.restart().await];
@@ -51,7 +53,7 @@ async fn survivor_with_the_newest_log_leads_whatever_its_id() {
 }
 
 /// Starts five servers, with the leader first.
-async fn five() -> Vec<Node> {
+async fn five() -> (Network, Vec<Node>) {
     crate::raft::seed_randomness(7);
     let network = Network::default();
     let mut nodes = Vec::new();
@@ -62,12 +64,12 @@ async fn five() -> Vec<Node> {
     nodes[0].consensus.initialize(members(&nodes)).await.unwrap();
     let leader = leader_of(&nodes).await;
     nodes.swap(0, leader);
-    nodes
+    (network, nodes)
 }
 
 #[tokio::test(start_paused = true)]
 async fn stale_majority_waits_for_the_newest_survivor() {
-    let nodes = five().await;
+    let (_network, nodes) = five().await;
     let [leader, lost, newest, stale, other_stale] = &nodes[..] else { unreachable!() };
     leader.propose("shared").await.unwrap();
     for node in [stale, other_stale] {
@@ -102,6 +104,41 @@ async fn stale_majority_waits_for_the_newest_survivor() {
     elected.kill().await;
     survivors[0].leader_not(Some(elected.id)).await;
     survivors[leader_of(&survivors).await].propose("without the newest").await.unwrap();
+    for survivor in &survivors {
+        survivor.kill().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_majority_waits_for_a_survivor_that_it_does_not_know() {
+    let (network, nodes) = five().await;
+    let [leader, _, _, stale, other_stale] = &nodes[..] else { unreachable!() };
+    for node in [stale, other_stale] {
+        node.catch_up(leader).await;
+        node.kill().await;
+    }
+
+    let joined = Node::start(&network, 6, MemoryFs::new(), settings()).await;
+    leader.propose("shared").await.unwrap();
+    leader.consensus.add_learner(joined.id, joined.server.clone()).await.unwrap();
+    leader.propose("acknowledged").await.unwrap();
+    joined.catch_up(leader).await;
+    let acknowledged = leader.held();
+    for node in nodes[..3].iter().chain([&joined]) {
+        node.kill().await;
+    }
+
+    let listed = [&joined, stale, other_stale];
+    for node in listed {
+        recover(node, listed);
+    }
+    let mut survivors = vec![stale.restart().await, other_stale.restart().await];
+    sleep(Duration::from_secs(30)).await;
+    survivors.push(joined.restart().await);
+
+    let elected = &survivors[leader_of(&survivors).await];
+    elected.propose("after").await.unwrap();
+    assert!(elected.held().starts_with(&acknowledged));
     for survivor in &survivors {
         survivor.kill().await;
     }
