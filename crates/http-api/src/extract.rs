@@ -24,7 +24,7 @@ use lictor_agent_core::acl::cache::Verdict;
 use lictor_agent_core::acl::resolver::SERVER_TIMEOUT;
 use lictor_rpc::datacenter::{SharedDatacenter, no_path};
 use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedQuery, ExtendedRead, KvCursor};
-use lictor_rpc::peer_catalog;
+use lictor_rpc::{origin, peer_catalog};
 use lictor_types::command::Effect;
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Operation, Report};
@@ -365,7 +365,9 @@ impl ReadContext {
 
     async fn read_through_cache(&self, query: Query, freshness: QueryOptions) -> Result<(Meta, Answer), HttpError> {
         let is_cacheable = freshness.consistency != Consistency::Consistent && cache::is_cacheable(&query);
-        let Some(tolerance) = self.tolerance.filter(|_| is_cacheable) else {
+        // Policy that the servers withhold must not reach another request.
+        let Some(tolerance) = self.tolerance.filter(|_| is_cacheable && !origin::current().reads_unsynced_policy)
+        else {
             let read = self.datacenter().read(&self.credential, query, freshness).await?;
             return Ok(Meta::split(read, freshness.consistency, &self.credential));
         };

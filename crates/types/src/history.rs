@@ -86,9 +86,8 @@ pub struct Origin {
     #[doc(hidden)]
     pub leaving_node_id: Option<Box<str>>,
     /// Whether the caller requests restored policy that the operator has not synced yet. It counts only from a token
-    /// with `acl:write`.
-    #[n(6)]
-    #[cbor(default, skip_if = "std::ops::Not::not")]
+    /// with `acl:write`. It is never sent, because a request can cause another one with a replication token.
+    #[cbor(skip)]
     #[doc(hidden)]
     pub reads_unsynced_policy: bool,
 }

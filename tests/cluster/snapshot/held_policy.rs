@@ -83,6 +83,13 @@ async fn restore_allows_no_call_before_the_operator_has_synced() {
     wait_for_response(&cluster.servers[0], AUTHORIZE, CALL, 500, "policy-synced").await;
     wait_for_response(&cluster.servers[0], MATCH, "", 500, "policy-synced").await;
 
+    // A cached read would fall back to the response of an earlier one.
+    wait_for_response(&cluster.servers[0], &format!("{MATCH}&cached&unsynced-policy=true"), "", 200, "allow").await;
+    wait_for_response(&cluster.servers[0], &format!("{MATCH}&cached"), "", 500, "policy-synced").await;
+
+    // The parameter stays with the agent that receives it.
+    wait_for_response(&cluster.client, &format!("{MATCH}&unsynced-policy=true"), "", 500, "policy-synced").await;
+
     // The operator reads and corrects the restored intention.
     wait_for_response(&cluster.servers[0], &format!("{MATCH}&unsynced-policy=true"), "", 200, "allow").await;
     succeed(&cluster.servers[0], &format!("{INTENTION}&unsynced-policy=true"), r#"{"Action": "deny"}"#).await;
