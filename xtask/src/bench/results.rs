@@ -33,8 +33,9 @@ impl Row {
     fn missed_result(&self) -> Option<String> {
         let (column, cell) = self.cells.iter().find(|(_, cell)| cell.contains(MISSED))?;
         if cell != MISSED {
-            // The mark follows the value, and the column names the size of the run.
-            return Some(format!("{} ({column})", cell.trim_end_matches(MISSED).trim_end()));
+            // The mark follows the value. If the column has a name, that is the size of the run.
+            let value = cell.trim_end_matches(MISSED).trim_end();
+            return Some(if column == "value" { value.to_owned() } else { format!("{value} ({column})") });
         }
 
         // The mark has a column of its own in a comparison.
@@ -150,6 +151,10 @@ progress
 | what | 50 pods | target |
 |---|---|---|
 | start | 3 s **missed** | 2 |
+
+| what | value | target |
+|---|---|---|
+| idle | 5 **missed** | 4 |
 ";
 
     #[test]
@@ -162,7 +167,7 @@ progress
             )
         };
         let filled = results.fill(&page("| start |\n| get | old | old |\n", "| old | 1 |\n")).unwrap();
-        let missed = "| put | Lictor 9/s | 8 |\n| start | 3 s (50 pods) | 2 |\n";
+        let missed = "| put | Lictor 9/s | 8 |\n| start | 3 s (50 pods) | 2 |\n| idle | 5 | 4 |\n";
         assert_eq!(filled, page("| start | – | 3 s |\n| get | 7/s | – |\n", missed));
         assert_eq!(results.ratios_in("| get |\n| put |\n| start |"), [Bar { label: "put", ratio: 0.9, is_tie: true }]);
     }
