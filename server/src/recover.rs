@@ -10,7 +10,7 @@ use lictor_runtime::{Clock, Rng};
 use lictor_types::{Command, Envelope, Timestamp, encoding};
 use serde::Deserialize;
 
-use crate::raft::{DataDirectory, DataDirectoryError, Holding, Member, RecoverError, Server, ServerId, Survivor};
+use crate::raft::{DataDirectory, DataDirectoryError, Holding, RecoverError, Server, ServerId, Survivor};
 use crate::recovery_log::{self, RECORD, Recovery};
 
 /// Consul's recovery file, in the Raft directory.
@@ -95,7 +95,7 @@ impl StoppedServer {
     /// It cannot be written.
     pub fn become_the_only_voter(self, by: &str, clock: &dyn Clock, rng: &dyn Rng) -> Result<(), RecoveryError> {
         let own = self.survivor.holding.id;
-        let all = everybody(&self.survivor.holding);
+        let all = self.survivor.known_servers();
         let voters: BTreeMap<_, _> =
             all.iter().filter(|it| it.id == own).map(|it| (it.id, it.server.clone())).collect();
         let gone: Vec<ServerId> = all.iter().map(|it| it.id).filter(|id| *id != own).collect();
@@ -116,10 +116,6 @@ fn recorded(
     let unwritten = |source| RecoveryError::Record { path: data_dir.join(RECORD), source };
     let recovered = record.around(fs, data_dir, recover).map_err(unwritten)?;
     recovered.map_err(|source| RecoveryError::Holding { path: data_dir.to_owned(), source })
-}
-
-fn everybody(holding: &Holding) -> Vec<Member> {
-    holding.members.voters.iter().chain(&holding.members.learners).cloned().collect()
 }
 
 /// Builds the commands that ban the lost servers. If they returned, they could form a quorum of the old configuration.
@@ -181,7 +177,7 @@ fn by_peers_file(
     let wrong = |why: String| RecoveryError::Peers { path: file.clone(), why };
     let holding = |source| RecoveryError::Holding { path: path.to_owned(), source };
     let survivor = Survivor::of(directory).map_err(holding)?;
-    let known = everybody(&survivor.holding);
+    let known = survivor.known_servers();
     let (mut voters, mut learners) = (BTreeMap::new(), BTreeMap::new());
     for peer in parse(&bytes).map_err(wrong)? {
         let id: ServerId = peer.id.parse().map_err(|error| wrong(format!("{error}")))?;

@@ -6,7 +6,8 @@
 //! survivor.
 //!
 //! Several survivors may each get the same membership. Their new entries then rank as their logs did before, so that
-//! the election still prefers the newest log, and the first election needs the vote of that log's holder.
+//! the election still prefers the newest log, and the first election needs the vote of that log's holder. A recovery
+//! replaces the entries of an earlier one that no leader has followed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,10 +19,12 @@ use thiserror::Error;
 use super::log::{Flusher, Log, Progress};
 use super::snapshot::SnapshotStore;
 use super::types::{Entry, LogId, Payload, Proposals, RaftMembership, Vote};
-use super::{DataDirectory, LogError, LogOptions, Membership, Server, ServerId, batch, codec};
+use super::{DataDirectory, LogError, LogOptions, Member, Membership, Server, ServerId, batch, codec};
 
 /// The approximate read size for scanning the log.
 const SCAN_BYTES: usize = 4 << 20;
+/// The byte of a recovery's leader ID that differs from that of the recovery which it replaces.
+const ATTEMPT_BYTE: usize = 10;
 
 /// Why a recovery failed.
 #[derive(Debug, Error)]
@@ -64,9 +67,10 @@ pub struct Holding {
 pub struct Survivor {
     log: Log,
     flusher: Flusher,
+    /// The last entry that a recovery retains.
     last: LogId,
-    /// Whether the log ends with the entries of a recovery among several survivors, which no leader has followed.
-    is_recovering: bool,
+    /// The members as of `last`.
+    former: Membership,
     /// A summary of its Raft data.
     pub holding: Holding,
 }
@@ -84,7 +88,7 @@ impl Survivor {
         let mut last = snapshot.as_ref().and_then(|meta| meta.last_log_id).max(purged);
         let mut membership = snapshot.map(|meta| meta.last_membership.membership().clone());
         let mut next = purged.map_or(0, |purged| purged.index() + 1);
-        let mut recovered_as = None;
+        let mut before_recovery = None;
         loop {
             let entries = log.read(next, u64::MAX, SCAN_BYTES)?;
             let Some((index, _)) = entries.last() else { break };
@@ -92,8 +96,10 @@ impl Survivor {
             for (_, body) in &entries {
                 let entry = codec::decode_entry(body).map_err(std::io::Error::from)?;
                 let leader = entry.log_id.leader_id;
-                if last.is_some_and(|previous| leader == ranked_successor(previous, directory.server_id())) {
-                    recovered_as = Some(leader);
+                if let Some((previous, members)) = last.zip(membership.as_ref())
+                    && is_ranked_successor(leader, previous, directory.server_id())
+                {
+                    before_recovery = Some((leader, previous, Membership::from(members)));
                 }
                 last = last.max(Some(entry.log_id));
                 if let Payload::Membership(members) = entry.payload {
@@ -102,6 +108,14 @@ impl Survivor {
             }
         }
         let (Some(last), Some(membership)) = (last, membership) else { return Err(RecoverError::Empty) };
+
+        // No leader has followed that recovery, so its entries are not committed. Retained, they would make this log
+        // outrank a newer one that was recovered only once.
+        let (last, former) = match before_recovery {
+            Some((leader, previous, members)) if leader == last.leader_id => (previous, members),
+            _ => (last, Membership::from(&membership)),
+        };
+
         let vote = log.vote().map(|body| codec::decode_vote(&body)).transpose().map_err(std::io::Error::from)?;
         let committed = log.committed().map(|body| codec::decode_position(&body)).transpose();
         let holding = Holding {
@@ -112,7 +126,21 @@ impl Survivor {
             vote_term: vote.map_or(0, |vote| vote.leader_id.term),
             members: (&membership).into(),
         };
-        Ok(Self { log, flusher, last, is_recovering: recovered_as == Some(last.leader_id), holding })
+        Ok(Self { log, flusher, last, former, holding })
+    }
+
+    /// All voters and learners, also those that an unfinished recovery has left out.
+    pub(crate) fn known_servers(&self) -> Vec<Member> {
+        let mut known: Vec<Member> = Vec::new();
+
+        for members in [&self.holding.members, &self.former] {
+            for member in members.voters.iter().chain(&members.learners) {
+                if known.iter().all(|other| other.id != member.id) {
+                    known.push(member.clone());
+                }
+            }
+        }
+        known
     }
 
     /// Durably appends the new membership, followed by `envelopes`, to the log.
@@ -135,12 +163,11 @@ impl Survivor {
             let leader = vote_after(self.holding.last.0);
             (leader, leader)
         } else {
-            // Another successor would outrank a newer log that was recovered only once.
-            let leader = if self.is_recovering { self.last.leader_id } else { ranked_successor(self.last, own) };
+            let leader = ranked_successor(self.last, own, self.holding.vote_term);
             (leader, vote_after(leader.term))
         };
 
-        let config = voter_sets(&self.holding.members, voters.keys().copied().collect());
+        let config = voter_sets(&self.former, voters.keys().copied().collect());
         let nodes: BTreeMap<ServerId, Server> = voters.into_iter().chain(learners).collect();
         let membership =
             RaftMembership::new(config, nodes).map_err(|error| RecoverError::Members(error.to_string()))?;
@@ -159,6 +186,9 @@ impl Survivor {
         {
             let committed = codec::decode_position(&mark).map_err(std::io::Error::from)?;
             self.log.save_committed(codec::encode_commit_mark(&committed, None))?;
+        }
+        if self.log.last_index().is_some_and(|last| last > self.last.index()) {
+            self.log.truncate(self.last.index() + 1, Box::new(|_| {}))?;
         }
         if self.log.last_index().is_none_or(|last| last < self.last.index()) {
             // The server stopped after receiving a snapshot but before purging the older log.
@@ -203,13 +233,22 @@ fn voter_sets(former: &Membership, voters: BTreeSet<ServerId>) -> Vec<BTreeSet<S
 ///
 /// An election compares logs by the leader ID of their last entries first. With the survivor's own ID in it, a stale log
 /// could win, and a survivor that has committed more would reject that leader. So this ID is ordered as `last` is, and
-/// only its end distinguishes survivors with equal logs.
-fn ranked_successor(last: LogId, own: ServerId) -> LeaderId<u64, ServerId> {
+/// only its end distinguishes survivors with equal logs. `vote_term` distinguishes the recoveries of one survivor.
+fn ranked_successor(last: LogId, own: ServerId, vote_term: u64) -> LeaderId<u64, ServerId> {
     let mut id = own.0;
     id[..4].copy_from_slice(&last.leader_id.node_id.0[..4]);
     id[4..10].copy_from_slice(&last.index().to_be_bytes()[2..]);
+    id[ATTEMPT_BYTE] ^= vote_term.to_le_bytes()[0];
 
     LeaderId { term: last.leader_id.term + 1, node_id: ServerId(id) }
+}
+
+/// Whether `leader` is a [`ranked_successor`] of `last`, with any vote.
+fn is_ranked_successor(leader: LeaderId<u64, ServerId>, last: LogId, own: ServerId) -> bool {
+    let mut expected = ranked_successor(last, own, 0);
+    expected.node_id.0[ATTEMPT_BYTE] = leader.node_id.0[ATTEMPT_BYTE];
+
+    leader == expected
 }
 
 #[cfg(test)]

@@ -145,6 +145,20 @@ async fn stale_majority_waits_for_a_survivor_that_it_does_not_know() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn server_that_an_unfinished_recovery_has_left_out_stays_known() {
+    let (_network, nodes) = three(settings()).await;
+    for node in &nodes {
+        node.kill().await;
+    }
+    recover(&nodes[0], [&nodes[0], &nodes[1]]);
+
+    // The next recovery replaces the entry that bans it.
+    let directory = DataDirectory::open(Arc::new(nodes[0].fs.clone()), Path::new("/data"), &SeededRng::new(1)).unwrap();
+    let known = Survivor::of(&directory).unwrap().known_servers();
+    assert_eq!(BTreeMap::from_iter(known.into_iter().map(|member| (member.id, member.server))), members(&nodes));
+}
+
+#[tokio::test(start_paused = true)]
 async fn majority_suffices_if_the_voters_stay() {
     let (_network, nodes) = three(settings()).await;
     nodes[0].propose("acknowledged").await.unwrap();
