@@ -37,12 +37,21 @@ impl Response {
 /// # Errors
 /// There is no complete response in time.
 pub async fn send(address: &str, token: &str, request: &str, body: &str) -> io::Result<Response> {
+    let headers = if token.is_empty() { String::new() } else { format!("X-Consul-Token: {token}\r\n") };
+
+    send_with_headers(address, &headers, request, body).await
+}
+
+/// Like [`send`], with further header lines, each of which ends with CRLF.
+///
+/// # Errors
+/// There is no complete response in time.
+pub async fn send_with_headers(address: &str, headers: &str, request: &str, body: &str) -> io::Result<Response> {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
-        let token = if token.is_empty() { String::new() } else { format!("X-Consul-Token: {token}\r\n") };
         // HTTP/1.0 has no chunked encoding.
         let message =
-            format!("{request} HTTP/1.0\r\nHost: {address}\r\n{token}Content-Length: {}\r\n\r\n{body}", body.len());
+            format!("{request} HTTP/1.0\r\nHost: {address}\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len());
         let written = stream.write_all(message.as_bytes()).await;
         let mut response = Vec::new();
         let read = stream.read_to_end(&mut response).await;

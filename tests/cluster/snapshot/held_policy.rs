@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use lictor_tests::process::START_LIMIT;
-use lictor_tests::{Agent, TestCluster, eventually};
+use lictor_tests::{Agent, TestCluster, eventually, http};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -83,9 +83,12 @@ async fn restore_allows_no_call_before_the_operator_has_synced() {
     wait_for_response(&cluster.servers[0], AUTHORIZE, CALL, 500, "policy-synced").await;
     wait_for_response(&cluster.servers[0], MATCH, "", 500, "policy-synced").await;
 
-    // A cached read would fall back to the response of an earlier one.
+    // The exempt response must not enter the cache, from which a read with `max-age` would take it.
     wait_for_response(&cluster.servers[0], &format!("{MATCH}&cached&unsynced-policy=true"), "", 200, "allow").await;
-    wait_for_response(&cluster.servers[0], &format!("{MATCH}&cached"), "", 500, "policy-synced").await;
+    let server = format!("{}:8500", cluster.servers[0].address);
+    let cached =
+        http::send_with_headers(&server, "Cache-Control: max-age=60\r\n", &format!("{MATCH}&cached"), "").await;
+    assert_eq!(cached.expect("a response").status, 500);
 
     // The parameter stays with the agent that receives it.
     wait_for_response(&cluster.client, &format!("{MATCH}&unsynced-policy=true"), "", 500, "policy-synced").await;
