@@ -12,12 +12,15 @@ pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 pub(super) const SETTINGS: u8 = 4;
 pub(super) const WINDOW_UPDATE: u8 = 8;
+pub(super) const CONTINUATION: u8 = 9;
 /// A frame type that has no meaning, so receivers ignore it (RFC 9113, section 4.1).
 const UNKNOWN: u8 = 0xff;
 
 pub(super) const END_STREAM: u8 = 1;
 pub(super) const ACK: u8 = 1;
-const PADDED: u8 = 8;
+pub(super) const END_HEADERS: u8 = 4;
+pub(super) const PADDED: u8 = 8;
+pub(super) const PRIORITY: u8 = 0x20;
 
 /// The header of a frame, and the bytes that are known to follow it.
 #[derive(Clone, Copy)]

@@ -25,7 +25,7 @@ use crate::io::stream::Stream;
 pub(super) use decoder::Decoder;
 pub(super) use encoder::Encoder;
 pub(super) use fields::{expects_continue, has_token};
-pub(super) use request::{ParsedRequest, RequestParser, TOO_LARGE};
+pub(super) use request::{FIELD_TOO_LARGE, ParsedRequest, RequestParser, TOO_LARGE};
 pub(super) use response::{ParsedResponse, parse_response};
 
 /// How the end of a body is marked (RFC 9112, section 6.3).

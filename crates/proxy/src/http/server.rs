@@ -2,6 +2,7 @@
 
 mod abandoned;
 mod downstream;
+mod header_block;
 mod http1;
 mod http2;
 mod incoming;

@@ -41,9 +41,21 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 async fn send_http2(mesh: &Mesh, blocks: &[&[u8]]) -> TcpStream {
     let mut client = mesh.send("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
     for (stream, block) in (1..).step_by(2).zip(blocks) {
-        client.write_all(&frame(1, 5, stream, &[b"\x82\x86", *block].concat())).await.unwrap();
+        let block = [b"\x82\x86", *block].concat();
+        let count = block.len().div_ceil(16_384);
+        for (index, fragment) in block.chunks(16_384).enumerate() {
+            let (kind, end_stream) = if index == 0 { (1, 1) } else { (9, 0) };
+            let end_headers = if index + 1 == count { 4 } else { 0 };
+            client.write_all(&frame(kind, end_stream | end_headers, stream, fragment)).await.unwrap();
+        }
     }
     client
+}
+
+/// An HPACK string of 127 bytes or more, without Huffman code.
+fn long_string(value: &str) -> Vec<u8> {
+    let rest = value.len() - 127;
+    [&[0x7f, rest as u8 | 0x80, (rest >> 7) as u8 | 0x80, (rest >> 14) as u8], value.as_bytes()].concat()
 }
 
 #[tokio::test]
@@ -271,6 +283,48 @@ async fn http2_path_that_uri_rejects_is_served_with_long_huffman_codes() {
     let request = read(&mut mesh.accept().await, "\r\n\r\n").await;
     // `read` makes a character of each byte.
     assert!(request.starts_with("GET /?q=%22\u{c3}\u{bc}\\%22%231 "), "{request}");
+}
+
+#[tokio::test]
+async fn http2_path_that_uri_rejects_is_served_in_a_head_of_any_size() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    // The first frame is nearly full, full, and too small for the cookie, and then too small for the path.
+    let sizes = [(200, 16_160), (200, 16_166), (200, 40_000), (16_000, 200), (40_000, 200)];
+
+    for (query, cookie) in sizes {
+        // The path stays out of the dynamic table, or enters it.
+        for name in [b"\x04", b"\x44"] {
+            let path = format!("/?{}{}", "<".repeat(100), "q".repeat(query - 102));
+            let cookie = "c".repeat(cookie);
+            let block = [b"\x01\x03web", &name[..], &long_string(&path), b"\x0f\x11", &long_string(&cookie)].concat();
+            let _client = send_http2(&mesh, &[&block]).await;
+
+            let request = read(&mut mesh.accept().await, "\r\n\r\n").await;
+            assert!(request.starts_with(&format!("GET {} ", path.replace('<', "%3C"))), "{query}");
+            assert!(request.contains(&format!("\r\ncookie: {cookie}\r\n")), "{query}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn http2_path_that_is_too_long_gets_its_cause_and_leaves_hpacks_table_in_step() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+
+    // Only the second is too long as it is sent.
+    for path in [format!("/?{}", "<".repeat(25_000)), format!("/{}", "a".repeat(200_000))] {
+        let unindexed = [b"\x41\x03web\x04", &long_string(&path)[..]].concat();
+        let mut client = send_http2(&mesh, &[&unindexed, b"\xbe\x04\x05/next"]).await;
+        read(&mut client, "exceeds 64 KiB").await;
+        assert!(read(&mut mesh.accept().await, "\r\n\r\n").await.starts_with("GET /next "));
+
+        // The path empties the table, so h2 knows no entry afterwards and ends the connection.
+        let indexed = [b"\x41\x03web\x44", &long_string(&path)[..]].concat();
+        let mut client = send_http2(&mesh, &[&indexed]).await;
+        read(&mut client, "exceeds 64 KiB").await;
+        client.write_all(&frame(1, 5, 3, b"\x82\x86\x01\x03web\xbe")).await.unwrap();
+        // The connection may end with a reset.
+        let _ = timeout(LIMIT, client.read_to_end(&mut Vec::new())).await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -23,7 +23,8 @@ const ADDED_HEADERS: usize = 6;
 
 pub(crate) const TOO_LARGE: Failure =
     Failure::HeadTooLarge("the request's head is too large; the limit is 60 KiB, or max_request_headers_kb");
-const FIELD_TOO_LARGE: Failure = Failure::HeadTooLarge("the request's target or a header name exceeds 64 KiB");
+pub(crate) const FIELD_TOO_LARGE: Failure =
+    Failure::HeadTooLarge("the request's target or a header name exceeds 64 KiB");
 const INVALID_LINE: Failure = Failure::BadRequest("the request line is not METHOD TARGET HTTP/1.x");
 const CONTROL_CHARACTER: Failure = Failure::BadRequest("a header of the request contains a control character");
 const INVALID_LENGTH: Failure = Failure::BadRequest("the request's Content-Length is invalid or ambiguous");

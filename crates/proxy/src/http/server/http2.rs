@@ -65,8 +65,9 @@ impl Server {
         // A relay on this host may stand between a gateway and a distant client.
         let arrivals = Arrivals::new(!is_at_edge && window::is_local(&io.stream));
         let aliases = Arc::new(PathAliases::default());
-        io.filter = Some(Box::new((PseudoHeaders::new(Arc::clone(&aliases)), ProtocolErrors::default())));
         let limits = &self.client.limits;
+        let pseudo_headers = PseudoHeaders::new(Arc::clone(&aliases), limits.header_list);
+        io.filter = Some(Box::new((pseudo_headers, ProtocolErrors::default())));
         let watchdog = self.client.idle_timeout.map(Watchdog::new);
 
         let mut builder = h2::server::Builder::new();

@@ -16,6 +16,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::http::failure::Failure;
+use crate::http::http1::FIELD_TOO_LARGE;
 
 /// h2 decodes all requests that have arrived before it passes on the first. This holds 1,000 paths of the table's size.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -28,6 +29,8 @@ const ENTRIES_MAX: NonZeroUsize = NonZeroUsize::new(BYTES_MAX / ENTRY_OVERHEAD).
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// How many aliases a path tries. Only those of a few bytes collide.
 const TRIES: u8 = 16;
+/// The start of the alias of all paths that `Uri` cannot hold. [`DIGITS`] lack its second character.
+const TOO_LONG: &str = "?!";
 
 const FORGOTTEN: Failure = Failure::BadRequest("too many requests with unescaped characters in their paths at once");
 
@@ -61,6 +64,10 @@ impl PathAliases {
         let Some(alias) = uri.path_and_query().map(PathAndQuery::as_str).filter(|path| path.starts_with('?')) else {
             return Ok(());
         };
+        if alias.starts_with(TOO_LONG) {
+            return Err(FIELD_TOO_LARGE);
+        }
+
         // Without aliases, it is the client's own spelling of a query at `/`.
         let Some(entries) = &*self.0.lock() else { return Ok(()) };
 
@@ -95,6 +102,11 @@ impl Entries {
             self.bytes -= size(&alias, &path);
         }
     }
+}
+
+/// An alias of more than `length` bytes for a path that `Uri` cannot hold. Its request is rejected.
+pub(super) fn too_long_alias(length: usize) -> Vec<u8> {
+    [TOO_LONG, &"!".repeat(length)].concat().into()
 }
 
 fn size(alias: &[u8], path: &PathAndQuery) -> usize {

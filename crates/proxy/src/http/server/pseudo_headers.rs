@@ -3,7 +3,8 @@
 //! gRPC makes an authority of any target, such as `10.0.0.1:80%2C10.0.0.2:80`, and `http::Uri` cannot hold that.
 //!
 //! Invariant
-//! - A value that enters HPACK's dynamic table keeps its length, so that both ends evict the same entries.
+//! - Both ends evict the same entries of HPACK's dynamic table. A value that enters it keeps its length, unless the value
+//!   and its replacement are both too long for the table.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,15 +13,15 @@ use hyper::http::uri::Authority;
 
 use super::HTTP2_PREFACE;
 use super::downstream::Step;
-use super::path_aliases::PathAliases;
+use super::header_block::{HeaderBlock, PAYLOAD_MAX, Unread};
+use super::path_aliases::{PathAliases, too_long_alias};
+use crate::http::frame_headers::{FrameHeader, HEADER, HEADERS};
 use crate::http::target;
 
-const FRAME_HEADER: usize = 9;
-/// The default of `SETTINGS_MAX_FRAME_SIZE`. h2 refuses a larger frame.
-const PAYLOAD_MAX: usize = 16 * 1024;
-const HEADERS: u8 = 0x1;
-const PADDED: u8 = 0x8;
-const PRIORITY: u8 = 0x20;
+/// The longest path and query that `http::Uri` holds.
+const PATH_MAX: usize = u16::MAX as usize - 1;
+/// The default of `SETTINGS_HEADER_TABLE_SIZE`. A longer entry empties the dynamic table, whatever its length.
+const TABLE_SIZE: usize = 4096;
 /// The symbols of HPACK's Huffman code by the length of their codes (RFC 7541, appendix B). The code is canonical.
 const SYMBOLS: [&[u8]; 30] = [
     b"",
@@ -79,51 +80,59 @@ pub(super) struct PseudoHeaders {
     /// The bytes up to the next frame.
     remaining: usize,
     aliases: Arc<PathAliases>,
+    /// How many frames of a header block are held back to be examined together.
+    frames_max: usize,
 }
 
 impl PseudoHeaders {
-    pub(super) fn new(aliases: Arc<PathAliases>) -> Self {
-        Self { remaining: HTTP2_PREFACE.len(), aliases }
+    /// For a connection on which h2 accepts header lists of `header_list_max` bytes.
+    pub(super) fn new(aliases: Arc<PathAliases>, header_list_max: usize) -> Self {
+        Self { remaining: HTTP2_PREFACE.len(), aliases, frames_max: header_list_max / PAYLOAD_MAX + 1 }
     }
 
     /// Decides on the start of `bytes`, which are not empty.
     pub(super) fn step(&mut self, bytes: &[u8]) -> Step {
         let mut at = self.remaining;
-        while let Some(&[high, middle, low, kind, ..]) = bytes.get(at..at + FRAME_HEADER) {
-            let length = FRAME_HEADER + u32::from_be_bytes([0, high, middle, low]) as usize;
-            if kind == HEADERS && length <= FRAME_HEADER + PAYLOAD_MAX {
-                match bytes.get(at..at + length).map(|frame| rewrite(frame, &self.aliases)) {
-                    Some(None) => {}
-                    Some(Some(frame)) if at == 0 => return Step::Replace(length, frame),
-                    _ => break,
+
+        while let Some(frame) = bytes.get(at..).and_then(FrameHeader::first_in) {
+            if frame.kind() == HEADERS {
+                match HeaderBlock::read(&bytes[at..], self.frames_max) {
+                    Ok(block) => match rewrite(&block.fields, &self.aliases) {
+                        None => {}
+                        Some(fields) if at == 0 => return Step::Replace(block.length, block.frames_with(&fields)),
+                        // The frames before it pass first, and the next step replaces it.
+                        Some(_) => break,
+                    },
+                    Err(Unread::Incomplete) => break,
+                    Err(Unread::Malformed) => {}
                 }
             }
-            at += length;
+            at += HEADER + frame.length();
         }
+
         self.remaining = at.saturating_sub(bytes.len());
         if at == 0 { Step::Wait } else { Step::Pass(at.min(bytes.len())) }
     }
 }
 
-/// The HEADERS `frame` with values that h2 accepts, if any had to change.
-fn rewrite(frame: &[u8], aliases: &PathAliases) -> Option<Vec<u8>> {
-    let has = |flag: u8| frame[4] & flag != 0;
-    let end = frame.len().checked_sub(if has(PADDED) { (*frame.get(FRAME_HEADER)?).into() } else { 0 })?;
-    let mut block = frame.get(FRAME_HEADER + usize::from(has(PADDED)) + 5 * usize::from(has(PRIORITY))..end)?;
-    let (mut rewritten, mut copied) = (Vec::new(), 0);
-    while let Some((length, replacement)) = next_field(&mut block, aliases) {
+/// The encoded `fields` with values that h2 accepts, if any had to change.
+fn rewrite(fields: &[u8], aliases: &PathAliases) -> Option<Vec<u8>> {
+    let mut rest = fields;
+    let mut rewritten = Vec::new();
+    let mut copied = 0;
+
+    while let Some((length, replacement)) = next_field(&mut rest, aliases) {
         let Some(value) = replacement else { continue };
-        let after = end - block.len();
-        rewritten.extend(&frame[copied..after - length]);
+        let after = fields.len() - rest.len();
+        rewritten.extend(&fields[copied..after - length]);
         write_string(&mut rewritten, &value);
         copied = after;
     }
     if copied == 0 {
         return None;
     }
-    rewritten.extend(&frame[copied..]);
-    let length = Some(rewritten.len() - FRAME_HEADER).filter(|it| *it <= PAYLOAD_MAX)?;
-    rewritten[..3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
+
+    rewritten.extend(&fields[copied..]);
     Some(rewritten)
 }
 
@@ -146,13 +155,27 @@ fn next_field(block: &mut &[u8], aliases: &PathAliases) -> Option<(usize, Option
     let value = string(block)?;
     let replacement = match &*name {
         b":authority" => decode(value).and_then(|it| valid_authority(&it)),
-        b":path" => decode(value).and_then(|path| {
-            let (encoded, _) = target::encode(&path)?;
-            if is_indexed { aliases.insert(encoded, path.len()) } else { Some(encoded) }
-        }),
+        b":path" => decode(value).and_then(|path| valid_path(&path, is_indexed, aliases)),
         _ => None,
     };
     Some((before - block.len(), replacement))
+}
+
+/// What h2 gets for a `path` that it would reject or cut. `is_indexed` says whether the path enters the dynamic table.
+fn valid_path(path: &[u8], is_indexed: bool, aliases: &PathAliases) -> Option<Vec<u8>> {
+    // Such a request gets 431, as in HTTP/1.1. After h2's `PROTOCOL_ERROR`, Go's client would retry it until its timeout.
+    let too_long = || Some(too_long_alias(if is_indexed { TABLE_SIZE } else { 0 }));
+    if path.len() > PATH_MAX {
+        return too_long();
+    }
+
+    let (encoded, _) = target::encode(path)?;
+    if encoded.len() > PATH_MAX {
+        return too_long();
+    }
+
+    let must_keep_length = is_indexed && path.len().min(encoded.len()) < TABLE_SIZE;
+    if must_keep_length { aliases.insert(encoded, path.len()) } else { Some(encoded) }
 }
 
 /// An invalid authority with `_` for each percent sign, each bracket, and each colon but the last.
@@ -290,14 +313,22 @@ mod tests {
 
     #[test]
     fn fuzz_rewritten_frames_have_their_length_and_need_no_second_rewrite() {
-        let long = [&b"\0\0\0\x01\x2c\0\0\0\x01\x01\0\0\0\0\0\x41\x03a%b\x04\x7f\0/"[..], &[b'<'; 126], b"\0"].concat();
+        let first = b"\0\0\x10\x01\x28\0\0\0\x01\x01\0\0\0\0\0\x41\x03a%b\x04\x7f\0/\0";
+        let long = [&first[..], b"\0\0\x7e\x09\x04\0\0\0\x01", &[b'<'; 126]].concat();
         let words: &[&[u8]] = &[b"%", b"<", b":", b"\x41", b"\x04", b"\x44", b"\x7f", b"\xff"];
+
         Target { name: "header-blocks", seeds: vec![long], words, cases: 3000 }.run(|bytes| {
             let aliases = PathAliases::default();
-            outcome((bytes.len() >= FRAME_HEADER).then(|| rewrite(bytes, &aliases)).flatten().map(|frame| {
-                assert_eq!(u32::from_be_bytes([0, frame[0], frame[1], frame[2]]) as usize, frame.len() - FRAME_HEADER);
-                assert!(rewrite(&frame, &aliases).is_none_or(|again| again == frame));
-                frame.len() / 64
+            let block = HeaderBlock::read(bytes, 2).ok();
+
+            outcome(block.and_then(|block| {
+                let fields = rewrite(&block.fields, &aliases)?;
+                let frames = block.frames_with(&fields);
+                let divided = HeaderBlock::read(&frames, fields.len().div_ceil(PAYLOAD_MAX));
+
+                assert!(divided.is_ok_and(|divided| divided.length == frames.len() && *divided.fields == fields));
+                assert!(rewrite(&fields, &aliases).is_none_or(|again| again == fields));
+                Some(frames.len() / 64)
             }))
         });
     }
