@@ -206,7 +206,7 @@ fn require_enforced(harness: &Harness, reason: &str) -> Outcome {
 fn call(harness: &Harness, caller: &str, target: u16, rounds: u32) -> Outcome {
     let (_, port, _, protocol) = PORTS.into_iter().find(|port| port.2 == target).ok_or("an unknown port")?;
     let (address, rounds) = (format!("{STORE}:{port}"), rounds.to_string());
-    let command = ["-m", "/load", "call", protocol, &address, &rounds, "1", "100", "100", "0", "0"];
+    let command = ["-m", "/load", "call", protocol, &address, &rounds, "1", "100", "100", "0", "0", "0"];
 
     harness.run_in_pod(&harness.process_of(SHOP, caller)?, seconds(30), &command).map(drop)
 }

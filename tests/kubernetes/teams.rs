@@ -85,10 +85,10 @@ fn workload(team: &str, name: &str) -> [Value; 3] {
 pub(crate) fn start(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     harness.kubectl(&["apply", "--server-side", "-f", &upstream::crds("standard")?])?;
-    let [values, gateways] =
-        ["values", "gateway-values"].map(|name| format!("{}/examples/shop/{name}.yaml", repository().display()));
+    let gateways = repository().join("examples/shop/gateway-values.yaml").display().to_string();
+    let datacenter = "datacenter.name=dc1,datacenter.spec.profile=Kubernetes,datacenter.spec.servers.storage.size=1Gi";
     let members = "datacenter.spec.inject.namespaces={shop,blog,edge},gateways.class.parameters.replicas=1";
-    install::chart_with(fixture, &["-f", &values, "-f", &gateways, "--set", members])?;
+    install::chart_with(fixture, &["-f", &gateways, "--set", datacenter, "--set", members])?;
     let wait = |namespace, what, condition| {
         harness.run(seconds(125), &["kubectl", "wait", "-n", namespace, what, condition, "--timeout=120s"])
     };
