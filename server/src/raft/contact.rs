@@ -47,7 +47,7 @@ impl Contact {
         (state.last_contact, state.leader, state.timer_started) = (now, Some(leader), now);
     }
 
-    /// Restarts the election timer, because an election is making progress.
+    /// Restarts the election timer, because an election is making progress, or a leader may regain its quorum.
     pub(super) fn restart_timer(&self) {
         self.0.lock().timer_started = Instant::now();
     }

@@ -57,7 +57,9 @@ impl ElectionTimer {
             if !leads || is_sole_voter || latest != acknowledged {
                 (acknowledged, quorum_at) = (latest, Instant::now());
             }
-            let is_paused = pauses_heartbeats(timeouts, quorum_at.elapsed());
+            let silence = quorum_at.elapsed();
+            let is_paused = pauses_heartbeats(timeouts, silence);
+            self.links.lacks_quorum.store(silence > timeouts.rpc(), Ordering::Relaxed);
             self.links.heartbeats_paused.store(is_paused, Ordering::Relaxed);
             self.raft.runtime_config().heartbeat(!is_paused);
             let may_campaign = self.log.has_space_for_a_term() && self.reverted.borrow().is_none();

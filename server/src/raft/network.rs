@@ -208,6 +208,8 @@ pub(super) struct Links {
     pub(super) followers: Followers,
     /// Set while this server is a leader without a quorum and sends no heartbeats.
     pub(super) heartbeats_paused: AtomicBool,
+    /// Set while this server is a leader without a quorum, also between those pauses.
+    pub(super) lacks_quorum: AtomicBool,
     idle: Mutex<BTreeMap<(ServerId, String), Vec<Connection>>>,
     pub(super) address_overrides: AddressOverrides,
     not_before: Mutex<BTreeMap<String, Instant>>,
@@ -243,6 +245,7 @@ impl Links {
             contact: Contact::new(),
             followers: Followers::default(),
             heartbeats_paused: AtomicBool::new(false),
+            lacks_quorum: AtomicBool::new(false),
             idle,
             address_overrides: AddressOverrides::default(),
             not_before: Mutex::default(),
@@ -262,6 +265,8 @@ impl Links {
         if let Some(committed) = &request.leader_commit {
             self.announced_commit.fetch_max(committed.index(), Ordering::SeqCst);
         }
+
+        let flags = AppendFlags { lacks_quorum: self.lacks_quorum.load(Ordering::Relaxed), ..flags };
         wire::append(request, flags, self.introduction(request.vote, connection))
     }
 

@@ -29,7 +29,7 @@ use super::snapshot::{Incoming, SnapshotStore};
 use super::state_machine::{Applier, blocking};
 use super::throttle::Throttle;
 use super::types::{Entry, Payload, ServerId, Types, Vote};
-use super::wire::{self, Candidacy, Introduction, PIPELINE, Reply, Request};
+use super::wire::{self, AppendFlags, Candidacy, Introduction, PIPELINE, Reply, Request};
 
 /// Timeout for the peer's hello.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
@@ -282,13 +282,18 @@ impl Service {
         let service = self.clone();
         Ok(match request {
             Request::Hello { .. } => return Err(ServeError::Protocol("duplicate hello".to_owned())),
-            Request::Append { vote, previous, committed, entries, is_acknowledged, is_final, .. } => {
+            Request::Append { vote, previous, committed, entries, is_acknowledged, is_final, lacks_quorum, .. } => {
+                let flags = AppendFlags {
+                    is_acknowledged: is_acknowledged == Some(true),
+                    is_final: is_final == Some(true),
+                    lacks_quorum: lacks_quorum == Some(true),
+                };
                 let request = wire::append_request(vote, previous, committed, entries, &frame)
                     .map_err(|error| ServeError::Protocol(error.to_string()))?;
-                if let Err(reply) = self.prepare_append(&request, is_final == Some(true), frame.len(), state).await {
+                if let Err(reply) = self.prepare_append(&request, flags.is_final, frame.len(), state).await {
                     return Ok(async move { reply }.boxed());
                 }
-                async move { service.append(request, is_acknowledged == Some(true)).await }.boxed()
+                async move { service.append(request, flags).await }.boxed()
             }
             Request::Vote(candidacy) => async move { service.vote(candidacy, true).await }.boxed(),
             Request::PreVote(candidacy) => async move { service.vote(candidacy, false).await }.boxed(),
@@ -326,7 +331,7 @@ impl Service {
         timeout(self.links.timeouts.rpc(), self.throttle.admit(extent)).await.is_ok()
     }
 
-    async fn append(&self, request: AppendEntriesRequest<Types>, is_acknowledged: bool) -> Reply {
+    async fn append(&self, request: AppendEntriesRequest<Types>, flags: AppendFlags) -> Reply {
         let (contact, timeouts) = (&self.links.contact, &self.links.timeouts);
         let (leader, previous) = (request.vote, request.prev_log_id);
         let last = wire::last_log_id(&request);
@@ -343,10 +348,16 @@ impl Service {
 
         match result.map(|result| Reply::from_append_result(result, last)) {
             Ok(reply @ Reply::HigherVote(_)) => reply,
-            Ok(Reply::Conflict) if is_acknowledged => self.revert(previous.map_or(0, |it| it.index())),
+            Ok(Reply::Conflict) if flags.is_acknowledged => self.revert(previous.map_or(0, |it| it.index())),
             Ok(mut reply) => {
                 if let Reply::Appended { is_disk_full } = &mut reply {
                     *is_disk_full = self.log.is_full().then_some(true);
+                }
+
+                if flags.lacks_quorum {
+                    // Such a leader only probes. As contact, each probe would make this server ready for a moment.
+                    contact.restart_timer();
+                    return reply;
                 }
 
                 contact.record_contact(leader);

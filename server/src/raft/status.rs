@@ -114,7 +114,7 @@ impl Consensus {
 
     /// Whether there is a working leader: one with contact within `silence`, or this server with a quorum
     /// acknowledgement within it. Raft reports the last leader until a new one is elected, which never happens without
-    /// a quorum.
+    /// a quorum. The messages of a leader that reports having none do not count as contact.
     pub fn is_led(&self, silence: Duration) -> bool {
         let leader = self.inner.leader.borrow().as_ref().map(|leader| leader.id);
         match leader {

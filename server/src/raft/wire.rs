@@ -84,6 +84,9 @@ pub(super) enum Request<'b> {
         is_final: Option<bool>,
         #[n(6)]
         introduction: Option<Introduction>,
+        /// Whether no quorum has responded to this leader for a while. Releases before 0.7.0 neither send nor read it.
+        #[n(7)]
+        lacks_quorum: Option<bool>,
     },
     #[n(2)]
     Vote(#[n(0)] Candidacy),
@@ -173,6 +176,7 @@ pub(super) enum Reply {
 pub(super) struct AppendFlags {
     pub is_acknowledged: bool,
     pub is_final: bool,
+    pub lacks_quorum: bool,
 }
 
 pub(super) fn append(
@@ -188,6 +192,7 @@ pub(super) fn append(
         is_acknowledged: flags.is_acknowledged.then_some(true),
         is_final: flags.is_final.then_some(true),
         introduction,
+        lacks_quorum: flags.lacks_quorum.then_some(true),
     }
 }
 
@@ -313,7 +318,7 @@ mod tests {
                 Entry { log_id: log_id(8), payload: Payload::Blank },
             ],
         };
-        let flags = AppendFlags { is_acknowledged: true, is_final: false };
+        let flags = AppendFlags { is_acknowledged: true, ..AppendFlags::default() };
         let frame = Bytes::from(codec::encode(&append(&sent, flags, None)));
         let Request::Append { vote, previous, committed, entries, is_acknowledged, .. } =
             codec::decode("request", &frame).unwrap()

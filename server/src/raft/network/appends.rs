@@ -169,7 +169,8 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
             let Ok(is_final) = timeout(FLUSH_DEADLINE, make_final(&self.client.links, &request)).await else {
                 return Some(self.take(Sent::default(), Err(broken("this server's own fsync did not finish in time"))));
             };
-            let sent = timeout(deadline, self.send(&request, AppendFlags { is_acknowledged, is_final })).await;
+            let flags = AppendFlags { is_acknowledged, is_final, ..AppendFlags::default() };
+            let sent = timeout(deadline, self.send(&request, flags)).await;
             if let Err(error) = sent.unwrap_or_else(|_| Err(unreachable("the follower cannot be reached"))) {
                 return Some(self.take(Sent::default(), Err(error)));
             }

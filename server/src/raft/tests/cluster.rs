@@ -15,7 +15,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 use tokio_util::codec::FramedWrite;
 
-use super::harness::{Machine, Network, Node, WAIT_TIMEOUT, leader_of, members, settings, three, with_compaction};
+use super::harness::{
+    Machine, Network, Node, WAIT_TIMEOUT, five, leader_of, members, settings, three, with_compaction,
+};
 use crate::raft::wire::{self, Request};
 use crate::raft::{
     Consensus, DataDirectory, Dependencies, Drive, FormerVoters, MembershipError, ProposeError, ReadError, Role,
@@ -250,6 +252,32 @@ async fn server_without_quorum_reports_no_leader() {
         }
         eventually("it to miss the leader", WAIT_TIMEOUT, || holds(!nodes[left].consensus.is_led(silence))).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_of_a_leader_without_a_quorum_reports_no_leader_until_the_quorum_returns() {
+    let silence = Duration::from_secs(2);
+    let (network, mut nodes) = five(settings()).await;
+    let leader = leader_of(&nodes).await;
+    nodes.swap(0, leader);
+    nodes[0].propose("before").await.unwrap();
+    let follower = &nodes[1].consensus;
+
+    for lost in &nodes[2..] {
+        network.isolate(&lost.server.address);
+    }
+    eventually("it to miss the leader", WAIT_TIMEOUT, || holds(!follower.is_led(silence))).await;
+
+    // The leader probes several times meanwhile.
+    let begun = Instant::now();
+    while begun.elapsed() < Duration::from_secs(60) {
+        assert!(!follower.is_led(silence), "after {:?}", begun.elapsed());
+        sleep(Duration::from_millis(100)).await;
+    }
+    assert!(nodes[0].consensus.is_leader() && follower.last_contact() > Duration::from_secs(60));
+
+    network.heal();
+    eventually("it to know a leader", WAIT_TIMEOUT, || holds(follower.is_led(silence))).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -357,6 +357,19 @@ pub(super) async fn three(settings: Settings) -> (Network, Vec<Node>) {
     (network, nodes)
 }
 
+/// Starts five servers, and waits for their leader.
+pub(super) async fn five(settings: Settings) -> (Network, Vec<Node>) {
+    crate::raft::seed_randomness(5);
+    let network = Network::default();
+    let mut nodes = Vec::new();
+    for seed in 1..=5 {
+        nodes.push(Node::start(&network, seed, MemoryFs::new(), settings.clone()).await);
+    }
+    nodes[0].consensus.initialize(members(&nodes)).await.unwrap();
+    leader_of(&nodes).await;
+    (network, nodes)
+}
+
 /// The index of the leader in `nodes`, once they all agree on it.
 pub(super) async fn leader_of(nodes: &[Node]) -> usize {
     eventually("all to agree on a leader", WAIT_TIMEOUT, || {

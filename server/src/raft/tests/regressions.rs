@@ -11,24 +11,14 @@ use lictor_runtime::fs::{Crash, Fs, MemoryFs, Open};
 use lictor_runtime::{Rng as _, SeededRng, Tasks};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::harness::{Machine, Network, Node, WAIT_TIMEOUT, leader_of, members, settings, three, with_compaction};
+use super::harness::{
+    Machine, Network, Node, WAIT_TIMEOUT, five, leader_of, members, settings, three, with_compaction,
+};
 use crate::raft::log::Log;
 use crate::raft::{Consensus, DataDirectory, Dependencies, RoleCounters, Settings, compaction};
 
 /// Longer than any call may take: the deadline of consensus, twice.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
-
-async fn five(settings: Settings) -> (Network, Vec<Node>) {
-    crate::raft::seed_randomness(5);
-    let network = Network::default();
-    let mut nodes = Vec::new();
-    for seed in 1..=5 {
-        nodes.push(Node::start(&network, seed, MemoryFs::new(), settings.clone()).await);
-    }
-    nodes[0].consensus.initialize(members(&nodes)).await.unwrap();
-    leader_of(&nodes).await;
-    (network, nodes)
-}
 
 /// Whether an entry with this text would survive a power loss on this node now.
 fn is_durable(node: &Node, text: &str) -> bool {
