@@ -29,7 +29,7 @@ pub(super) struct ServerState {
     pub name: String,
     /// The server's RPC address.
     pub address: String,
-    /// Whether the server responds and reports a leader.
+    /// Whether the server responds and reports a leader, which does not itself report having none.
     pub has_leader: bool,
     /// Whether its volume has a Raft configuration. `None` if it does not respond.
     pub has_data: Option<bool>,
@@ -58,9 +58,19 @@ pub(super) struct Peer {
     pub voter: bool,
 }
 
+/// One server's response to `/v1/status/leader`.
+struct LeaderReport {
+    /// The server's own RPC address.
+    address: String,
+    /// The leader's RPC address, which is empty without one. `None` if the server does not respond.
+    leader: Option<String>,
+}
+
 /// Queries the first `count` servers. Never fails: an unreachable server is part of the observation.
 pub(super) async fn observe(servers: &Servers, count: i32) -> Observation {
-    let states = join_all((0..count).map(|ordinal| observe_server(servers, ordinal))).await;
+    let reports = join_all((0..count).map(|ordinal| leader_report(servers, ordinal))).await;
+    let states = (0..).zip(&reports).map(|(ordinal, report)| observe_server(servers, ordinal, report, &reports));
+    let states = join_all(states).await;
     let peers = peers(servers, &states).await;
 
     let mut observation = Observation { servers: states, peers, trust_domain: None };
@@ -71,22 +81,28 @@ pub(super) async fn observe(servers: &Servers, count: i32) -> Observation {
     observation
 }
 
-async fn observe_server(servers: &Servers, ordinal: i32) -> ServerState {
+async fn leader_report(servers: &Servers, ordinal: i32) -> LeaderReport {
     let host = servers.names().pod_host(ordinal);
-    let mut state = ServerState {
-        name: servers.names().pod(ordinal),
-        address: format!("{host}:{RPC_PORT}"),
-        ..ServerState::default()
-    };
-
     let leader = match servers.at(ordinal).get("/v1/status/leader").await {
-        Ok(leader) => leader,
+        Ok(leader) => Some(leader.as_str().unwrap_or_default().to_owned()),
         Err(error) => {
             tracing::debug!(%error, host, "failed to query server for its leader");
-            return state;
+            None
         }
     };
-    state.has_leader = leader.as_str().is_some_and(|address| !address.is_empty());
+
+    LeaderReport { address: format!("{host}:{RPC_PORT}"), leader }
+}
+
+/// Observes the server with the report `own`, which is one of all servers' `reports`.
+async fn observe_server(servers: &Servers, ordinal: i32, own: &LeaderReport, reports: &[LeaderReport]) -> ServerState {
+    let mut state =
+        ServerState { name: servers.names().pod(ordinal), address: own.address.clone(), ..ServerState::default() };
+    let Some(leader) = &own.leader else { return state };
+
+    // A leader without a quorum knows that it has none. Before 0.7.0, a server that it still reaches does not.
+    let is_denied = reports.iter().any(|other| other.address == *leader && other.leader.as_deref() == Some(""));
+    state.has_leader = !leader.is_empty() && !is_denied;
 
     // Without a leader, only its voters distinguish a server with data from an empty one.
     if state.has_leader {
@@ -201,6 +217,11 @@ impl Observation {
     /// The voting peers.
     pub(super) fn voters(&self) -> impl Iterator<Item = &Peer> {
         self.peers.iter().filter(|peer| peer.voter)
+    }
+
+    /// Whether the named server responds.
+    pub(super) fn responds(&self, name: &str) -> bool {
+        self.servers.iter().any(|server| server.name == name && server.has_data.is_some())
     }
 
     /// Whether the named server responds and reports a leader.

@@ -36,6 +36,17 @@ struct Survivor {
     voters: usize,
     /// Term and index of its last log entry, if it can authorize that request.
     last_entry: Option<(u64, u64)>,
+    /// Its ID, under the same condition.
+    id: Option<String>,
+    /// Its Raft configuration as Consul prints it, under the same condition.
+    configuration: String,
+}
+
+impl Survivor {
+    /// Whether its configuration lists `other` as a server that has yet to get its vote.
+    fn lists_as_learner(&self, other: &Self) -> bool {
+        other.id.as_ref().is_some_and(|id| self.configuration.contains(&format!("{{Suffrage:Nonvoter ID:{id} ")))
+    }
 }
 
 /// Whether a recovery is in progress, so that no server may run but the [`starting_survivor`].
@@ -80,11 +91,16 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow,
 
 async fn await_confirmation(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<(), String> {
     let Pass { datacenter, observed, observation, .. } = pass;
-    // A ready pod knows a leader even if the operator cannot reach it.
-    let has_leader = observation.servers.iter().any(|server| server.has_leader) || observed.pods.iter().any(is_ready);
+    let ready = Vec::from_iter(observed.pods.iter().filter(|pod| is_ready(pod)));
+    // A ready pod knows a leader even if the operator cannot reach it. A server's own response is more recent.
+    let has_leader = observation.servers.iter().any(|server| server.has_leader)
+        || ready.iter().any(|pod| !observation.responds(&pod.name_any()));
+    // Pods stay ready through an election, which so brings no challenge.
+    let has_lasted = ready.is_empty() || state.challenge.is_some();
 
     let may_have_survivor = !observation.are_all_empty() && pass.state.phase != StatePhase::Lost;
-    let is_lost = pass.has_bootstrapped() && may_have_survivor && !has_leader && !datacenter.spec.hibernate;
+    let is_lost =
+        pass.has_bootstrapped() && may_have_survivor && !has_leader && has_lasted && !datacenter.spec.hibernate;
     let confirmed = datacenter.spec.recovery.as_ref().filter(|spec| state.challenge.as_ref() == Some(&spec.confirm));
     let (Some(spec), Some(servers)) = (confirmed, &pass.servers) else {
         state.challenge = is_lost.then(|| state.challenge.take().unwrap_or_else(|| pass.context.random.uuid()));
@@ -105,23 +121,37 @@ async fn survivor(servers: &Servers, ordinal: i32) -> Option<Survivor> {
     // A server with an empty volume knows no peers.
     let voters =
         servers.at(ordinal).get("/v1/status/peers").await.ok()?.as_array().map(Vec::len).filter(|it| *it > 0)?;
-    let last_entry = servers.at(ordinal).get("/v1/agent/self").await.ok().and_then(|agent| {
-        let number = |key: &str| agent["Stats"]["raft"][key].as_str()?.parse::<u64>().ok();
-        number("last_log_term").zip(number("last_log_index"))
-    });
-    Some(Survivor { name: servers.names().pod(ordinal), voters, last_entry })
+
+    let agent = servers.at(ordinal).get("/v1/agent/self").await.unwrap_or_default();
+    let raft = &agent["Stats"]["raft"];
+    let number = |key: &str| raft[key].as_str()?.parse::<u64>().ok();
+
+    Some(Survivor {
+        name: servers.names().pod(ordinal),
+        voters,
+        last_entry: number("last_log_term").zip(number("last_log_index")),
+        id: agent["Config"]["NodeID"].as_str().map(str::to_owned),
+        configuration: raft["latest_configuration"].as_str().unwrap_or_default().to_owned(),
+    })
 }
 
 fn check(name: &str, survivors: &[Survivor]) -> Result<(), String> {
-    let names = survivors.iter().map(|survivor| survivor.name.as_str()).collect::<Vec<_>>().join(", ");
     let Some(chosen) = survivors.iter().find(|survivor| survivor.name == name) else {
-        return Err(format!("it does not respond or has no data; the servers that do are [{names}]"));
+        return Err(format!("it does not respond or has no data; the servers that do are [{}]", names(survivors)));
     };
-    if survivors.len() > chosen.voters / 2 {
-        return Err(format!("[{names}] are a quorum and need no recovery; check the network between them"));
+
+    // The replacement of a lost server has data before it has a vote, and without a quorum it never gets one.
+    let voting = Vec::from_iter(survivors.iter().filter(|survivor| !chosen.lists_as_learner(survivor)));
+    if voting.len() > chosen.voters / 2 {
+        return Err(format!("[{}] are a quorum and need no recovery; check the network between them", names(voting)));
     }
+
     let newer = survivors.iter().find(|other| chosen.last_entry < other.last_entry);
     newer.map_or(Ok(()), |newer| Err(format!("{} has newer data; recover from it instead", newer.name)))
+}
+
+fn names<'a>(survivors: impl IntoIterator<Item = &'a Survivor>) -> String {
+    Vec::from_iter(survivors.into_iter().map(|survivor| survivor.name.as_str())).join(", ")
 }
 
 fn stop(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<String, String> {

@@ -34,6 +34,10 @@ pub(super) struct State {
     /// The Raft id of each voter, by ordinal.
     pub voters: BTreeMap<i64, String>,
     pub leader: Option<i64>,
+    /// A server that takes another for the leader, although that one has no quorum, and that other server.
+    pub misled: Option<(i64, i64)>,
+    /// Ordinals whose server has a new volume and a copy of the log, but no vote.
+    pub learners: BTreeSet<i64>,
     /// Ordinals whose server does not run although its pod exists.
     pub down: BTreeSet<i64>,
     /// Ids that may never return.
@@ -171,7 +175,11 @@ impl RaftCluster {
 
 impl State {
     pub(super) fn has_leader(&self, ordinal: i64) -> bool {
-        self.leader.is_some() && self.running.contains_key(&ordinal)
+        self.reported_leader(ordinal).is_some() && self.running.contains_key(&ordinal)
+    }
+
+    fn reported_leader(&self, ordinal: i64) -> Option<i64> {
+        self.leader.or(self.misled.filter(|(server, _)| *server == ordinal).map(|(_, leader)| leader))
     }
 
     fn has_started(&self, ordinal: i64, pod: &Value) -> bool {
@@ -293,9 +301,12 @@ impl State {
         match (method.as_str(), path) {
             _ if query.iter().any(|(key, _)| *key == "dc") => return Err((500, "No path to datacenter")),
             ("GET", "/v1/catalog/datacenters" | "/v1/agent/members") => return Ok(json!([])),
-            ("GET", "/v1/status/leader") => return Ok(json!(self.leader.as_ref().map(address).unwrap_or_default())),
+            ("GET", "/v1/status/leader") => {
+                return Ok(json!(self.reported_leader(ordinal.into()).as_ref().map(address).unwrap_or_default()));
+            }
             ("GET", "/v1/status/peers") => {
-                let has_data = self.voters.get(&ordinal.into()) == self.running.get(&ordinal.into());
+                let has_data = self.voters.get(&ordinal.into()) == self.running.get(&ordinal.into())
+                    || self.learners.contains(&ordinal.into());
                 return Ok(json!(self.voters.keys().filter(|_| has_data).map(address).collect::<Vec<_>>()));
             }
             ("GET", "/v1/connect/ca/roots") if self.leader.is_some() => {
@@ -308,9 +319,16 @@ impl State {
             }
             ("GET", "/v1/agent/self") => {
                 let index = self.last_index.get(&ordinal.into()).unwrap_or(&0).to_string();
-                let raft = json!({ "last_log_term": "2", "last_log_index": index });
+                let learners = self.running.iter().filter(|(ordinal, _)| self.learners.contains(ordinal));
+                let learners = Vec::from_iter(
+                    learners.map(|(ordinal, id)| format!("{{Suffrage:Nonvoter ID:{id} Address:{}}}", address(ordinal))),
+                );
+                let configuration = format!("[{}]", learners.join(" "));
+                let raft =
+                    json!({ "last_log_term": "2", "last_log_index": index, "latest_configuration": configuration });
                 let stats = json!({ "raft": raft, "build": { "features": self.features } });
-                return Ok(json!({ "Stats": stats, "Meta": { "lictor-version": self.version } }));
+                let config = json!({ "NodeID": self.running[&ordinal.into()] });
+                return Ok(json!({ "Config": config, "Stats": stats, "Meta": { "lictor-version": self.version } }));
             }
             _ if self.leader.is_none() => return Err((500, "No cluster leader")),
             ("GET", "/v1/connect/ca/issuer") => return Ok(Value::Null),

@@ -116,6 +116,50 @@ async fn recovery_is_refused_when_the_quorum_has_returned() {
 }
 
 #[tokio::test]
+async fn follower_of_a_leader_without_a_quorum_neither_withdraws_nor_blocks_a_recovery() {
+    let cluster = without_volumes(5, &[0, 1, 2]).await;
+    let challenge = cluster.status()["recovery"]["challenge"].take();
+
+    // Its pod becomes ready, and stays so for a while after it has lost that leader again.
+    cluster.servers().misled = Some((4, 3));
+    cluster.tick();
+    for misled in [Some((4, 3)), None] {
+        cluster.servers().misled = misled;
+        cluster.pass().await.expect("it passes");
+
+        assert_eq!(cluster.status()["recovery"]["challenge"], challenge, "{misled:?}");
+        assert_eq!(cluster.condition("QuorumHealthy")["reason"], "Lost", "{misled:?}");
+    }
+
+    cluster.servers().misled = Some((4, 3));
+    confirm(&cluster, "dc1-server-3");
+    cluster.step().await;
+    assert_eq!(cluster.status()["recovery"]["phase"], "Stopping");
+}
+
+#[tokio::test]
+async fn election_brings_no_challenge() {
+    let cluster = TestCluster::ready(json!({})).await;
+
+    cluster.servers().leader = None;
+    cluster.pass().await.expect("it passes");
+
+    assert_eq!(cluster.status()["recovery"], Value::Null);
+}
+
+#[tokio::test]
+async fn replacement_without_a_vote_makes_no_quorum() {
+    let cluster = without_volumes(3, &[0, 2]).await;
+    cluster.servers().learners.insert(2);
+
+    confirm(&cluster, "dc1-server-1");
+    cluster.step().await;
+
+    let recovery = cluster.status()["recovery"].take();
+    assert_eq!(recovery["phase"], "Stopping", "{recovery}");
+}
+
+#[tokio::test]
 async fn failed_job_deletes_no_volume_and_restarts_the_servers() {
     let cluster = without_volumes(3, &[0, 2]).await;
     let before = volumes(&cluster);
