@@ -15,7 +15,7 @@ use super::harness::{
     Machine, Network, Node, WAIT_TIMEOUT, five, leader_of, members, settings, three, with_compaction,
 };
 use crate::raft::log::Log;
-use crate::raft::{Consensus, DataDirectory, Dependencies, RoleCounters, Settings, compaction};
+use crate::raft::{Consensus, DataDirectory, Dependencies, RoleCounters, compaction};
 
 /// Longer than any call may take: the deadline of consensus, twice.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
