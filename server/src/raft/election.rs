@@ -59,7 +59,7 @@ impl ElectionTimer {
             }
             let silence = quorum_at.elapsed();
             let is_paused = pauses_heartbeats(timeouts, silence);
-            self.links.lacks_quorum.store(silence > timeouts.rpc(), Ordering::Relaxed);
+            self.links.lacks_quorum.store(lacks_quorum(timeouts, silence), Ordering::Relaxed);
             self.links.heartbeats_paused.store(is_paused, Ordering::Relaxed);
             self.raft.runtime_config().heartbeat(!is_paused);
             let may_campaign = self.log.has_space_for_a_term() && self.reverted.borrow().is_none();
@@ -115,4 +115,34 @@ fn new_jitter() -> f64 {
 fn pauses_heartbeats(timeouts: &Timeouts, silence: Duration) -> bool {
     let (probe, pause) = (timeouts.rpc(), timeouts.election_max().mul_f64(JITTER_MAX + 0.25));
     silence.as_millis() % (probe + pause).as_millis() > probe.as_millis()
+}
+
+/// Whether such a leader marks its messages as those of a leader without a quorum.
+///
+/// That begins late in its first pause, so that a quorum which responds slowly, but does respond, keeps its leader.
+fn lacks_quorum(timeouts: &Timeouts, silence: Duration) -> bool {
+    silence > timeouts.rpc() + timeouts.election_max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Settings;
+
+    #[tokio::test(start_paused = true)]
+    async fn every_probe_after_a_pause_is_marked_but_no_message_to_a_slow_quorum() {
+        for raft_multiplier in [1, 5, 10] {
+            let timeouts = Timeouts::new(&Settings { raft_multiplier, ..Settings::default() });
+            let mut has_paused = false;
+
+            for silence in (0..2000).map(|ticks| TICK * ticks) {
+                let is_paused = pauses_heartbeats(&timeouts, silence);
+                let is_marked = lacks_quorum(&timeouts, silence);
+                has_paused |= is_paused;
+
+                assert!(is_marked || is_paused || !has_paused, "{raft_multiplier}: unmarked probe at {silence:?}");
+                assert!(!is_marked || silence > Duration::from_secs(4), "{raft_multiplier}: marked at {silence:?}");
+            }
+        }
+    }
 }
