@@ -191,19 +191,22 @@ fn to_clean_up<'a>(
     if !config.cleanup_dead_servers {
         return None;
     }
+
+    // Another agent has its name, so it is being replaced, which is handled separately.
+    let is_renewed = |server: &Member| {
+        gossiped.iter().any(|agent| agent.name.as_str() == server.server.name && agent.id != server.id.to_string())
+    };
     let dead = |server: &&Member| {
-        let member = autopilot::member_of(server, gossiped);
-        // Another agent has its name, so it is being replaced, which is handled separately.
-        let renewed =
-            gossiped.iter().any(|it| it.name.as_str() == server.server.name && it.id != server.id.to_string());
-        server.id != own && !renewed && member.is_some_and(has_failed)
+        server.id != own && !is_renewed(server) && autopilot::member_of(server, gossiped).is_some_and(has_failed)
     };
     if let Some(learner) = members.learners.iter().find(dead) {
         return Some(learner);
     }
+
+    // A renewed voter never responds again. Removing another one could leave it as a part of every quorum.
     let voters = members.voters.len();
-    let dead_voters = members.voters.iter().filter(dead).count();
-    let most_are_well = dead_voters <= voters.saturating_sub(1) / 2;
+    let absent_voters = members.voters.iter().filter(|voter| dead(voter) || is_renewed(voter)).count();
+    let most_are_well = absent_voters <= voters.saturating_sub(1) / 2;
     let enough_remain = voters as u64 > config.min_quorum;
     members.voters.iter().find(dead).filter(|_| most_are_well && enough_remain)
 }
@@ -251,6 +254,21 @@ mod tests {
         assert_eq!(cleaned(&three, 4, &[3]), Some(ServerId([3; 16])));
         let never = AutopilotConfig { cleanup_dead_servers: false, ..AutopilotConfig::default() };
         assert_eq!(cleaned(&never, 5, &[5]), None);
+    }
+
+    #[test]
+    fn voter_that_awaits_its_replacement_does_not_count_as_healthy() {
+        let failed = ServerId([2; 16]);
+
+        for (voters, expected) in [(3, None), (5, Some(failed))] {
+            let members = Membership { voters: (1..=voters).map(member).collect(), ..Membership::default() };
+            let mut gossiped: Vec<Agent> = (1..=voters).map(|number| agent(number, MemberStatus::Alive)).collect();
+            gossiped[1].status = MemberStatus::Failed;
+            gossiped[2].id = ServerId([9; 16]).to_string();
+
+            let removed = to_clean_up(&AutopilotConfig::default(), ServerId([1; 16]), &members, &gossiped);
+            assert_eq!(removed.map(|server| server.id), expected, "{voters} voters");
+        }
     }
 
     #[test]
