@@ -26,26 +26,32 @@ use super::status::{Blocker, Outcome};
 use super::{Pass, build};
 use crate::k8s::digest::digest;
 use crate::k8s::error::ApiError;
+use crate::k8s::names::RPC_PORT;
 use crate::k8s::time::whole_second;
 use crate::servers::Servers;
 
 /// What a running server with Raft data reports.
 struct Survivor {
     name: String,
+    /// Its RPC address.
+    address: String,
     /// The voters in its configuration.
     voters: usize,
     /// Term and index of its last log entry, if it can authorize that request.
     last_entry: Option<(u64, u64)>,
-    /// Its ID, under the same condition.
-    id: Option<String>,
     /// Its Raft configuration as Consul prints it, under the same condition.
     configuration: String,
 }
 
 impl Survivor {
-    /// Whether its configuration lists `other` as a server that has yet to get its vote.
+    /// Whether its configuration lists `other` as a server that has yet to get its vote. That server itself may lack
+    /// the operator's token, and so report nothing.
     fn lists_as_learner(&self, other: &Self) -> bool {
-        other.id.as_ref().is_some_and(|id| self.configuration.contains(&format!("{{Suffrage:Nonvoter ID:{id} ")))
+        let end = format!(" Address:{}", other.address);
+
+        self.configuration
+            .split(['{', '}'])
+            .any(|entry| entry.starts_with("Suffrage:Nonvoter ") && entry.ends_with(&end))
     }
 }
 
@@ -128,9 +134,9 @@ async fn survivor(servers: &Servers, ordinal: i32) -> Option<Survivor> {
 
     Some(Survivor {
         name: servers.names().pod(ordinal),
+        address: format!("{}:{RPC_PORT}", servers.names().pod_host(ordinal)),
         voters,
         last_entry: number("last_log_term").zip(number("last_log_index")),
-        id: agent["Config"]["NodeID"].as_str().map(str::to_owned),
         configuration: raft["latest_configuration"].as_str().unwrap_or_default().to_owned(),
     })
 }
@@ -144,6 +150,13 @@ fn check(name: &str, survivors: &[Survivor]) -> Result<(), String> {
     let voting = Vec::from_iter(survivors.iter().filter(|survivor| !chosen.lists_as_learner(survivor)));
     if voting.len() > chosen.voters / 2 {
         return Err(format!("[{}] are a quorum and need no recovery; check the network between them", names(voting)));
+    }
+
+    // No acknowledged write has waited for a learner, so its log can be far behind.
+    if chosen.lists_as_learner(chosen)
+        && let Some(voter) = voting.iter().find(|voter| voter.last_entry.is_none())
+    {
+        return Err(format!("it has no vote yet, and {} may have newer data; recover from that instead", voter.name));
     }
 
     let newer = survivors.iter().find(|other| chosen.last_entry < other.last_entry);

@@ -47,6 +47,8 @@ pub(super) struct State {
     /// The last log index of each ordinal, 0 by default.
     pub last_index: BTreeMap<i64, u64>,
     pub rejects_token: bool,
+    /// The one server that does not know the operator's token.
+    pub without_token: Option<i64>,
     /// What each running server read at startup, by ordinal.
     pub started: BTreeMap<i64, Startup>,
     /// The management tokens that a leader has created.
@@ -313,6 +315,7 @@ impl State {
                 return Ok(json!({ "TrustDomain": self.trust_domain }));
             }
             _ if self.rejects_token || !is_authorized => return Err((403, "ACL not found")),
+            _ if self.without_token == Some(ordinal.into()) => return Err((500, "No cluster leader")),
             ("GET", "/v1/agent/host") => {
                 let free = self.free_bytes.get(&ordinal.into()).unwrap_or(&VOLUME_BYTES);
                 return Ok(json!({ "DataDisk": { "total": VOLUME_BYTES, "free": free } }));
@@ -327,8 +330,7 @@ impl State {
                 let raft =
                     json!({ "last_log_term": "2", "last_log_index": index, "latest_configuration": configuration });
                 let stats = json!({ "raft": raft, "build": { "features": self.features } });
-                let config = json!({ "NodeID": self.running[&ordinal.into()] });
-                return Ok(json!({ "Config": config, "Stats": stats, "Meta": { "lictor-version": self.version } }));
+                return Ok(json!({ "Stats": stats, "Meta": { "lictor-version": self.version } }));
             }
             _ if self.leader.is_none() => return Err((500, "No cluster leader")),
             ("GET", "/v1/connect/ca/issuer") => return Ok(Value::Null),

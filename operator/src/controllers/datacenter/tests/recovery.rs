@@ -148,15 +148,27 @@ async fn election_brings_no_challenge() {
 }
 
 #[tokio::test]
-async fn replacement_without_a_vote_makes_no_quorum() {
-    let cluster = without_volumes(3, &[0, 2]).await;
-    cluster.servers().learners.insert(2);
+async fn replacement_without_a_vote_makes_no_quorum_and_survives_only_after_a_comparison() {
+    let uncompared = "refused to recover from dc1-server-2: it has no vote yet, and dc1-server-1 may have newer data; \
+                      recover from that instead";
 
-    confirm(&cluster, "dc1-server-1");
-    cluster.step().await;
+    for (member, without_token, failure) in [
+        ("dc1-server-1", None, None),
+        ("dc1-server-1", Some(2), None),
+        ("dc1-server-2", None, None),
+        ("dc1-server-2", Some(1), Some(uncompared)),
+    ] {
+        let cluster = without_volumes(3, &[0, 2]).await;
+        cluster.servers().learners.insert(2);
+        cluster.servers().without_token = without_token;
 
-    let recovery = cluster.status()["recovery"].take();
-    assert_eq!(recovery["phase"], "Stopping", "{recovery}");
+        confirm(&cluster, member);
+        cluster.step().await;
+
+        let recovery = cluster.status()["recovery"].take();
+        assert_eq!(recovery["lastFailure"].as_str(), failure, "{member}, {without_token:?}");
+        assert_eq!(recovery["phase"] == "Stopping", failure.is_none(), "{member}, {without_token:?}");
+    }
 }
 
 #[tokio::test]
