@@ -307,6 +307,18 @@ async fn http2_path_that_uri_rejects_is_served_in_a_head_of_any_size() {
 }
 
 #[tokio::test]
+async fn http2_path_that_uri_rejects_is_served_in_as_many_frames_as_h2_accepts() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    let mut client = send_http2(&mesh, &[]).await;
+
+    client.write_all(&frame(1, 1, 1, b"\x82\x86\x01\x03web\x04\x17/?")).await.unwrap();
+    client.write_all(&[frame(9, 0, 1, b"<").repeat(20), frame(9, 4, 1, b"<")].concat()).await.unwrap();
+
+    let request = read(&mut mesh.accept().await, "\r\n\r\n").await;
+    assert!(request.starts_with(&format!("GET /?{} ", "%3C".repeat(21))), "{request}");
+}
+
+#[tokio::test]
 async fn http2_path_that_is_too_long_gets_its_cause_and_leaves_hpacks_table_in_step() {
     let mesh = Mesh::start(Protocol::Http, 1).await;
 

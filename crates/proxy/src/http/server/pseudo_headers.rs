@@ -87,7 +87,11 @@ pub(super) struct PseudoHeaders {
 impl PseudoHeaders {
     /// For a connection on which h2 accepts header lists of `header_list_max` bytes.
     pub(super) fn new(aliases: Arc<PathAliases>, header_list_max: usize) -> Self {
-        Self { remaining: HTTP2_PREFACE.len(), aliases, frames_max: header_list_max / PAYLOAD_MAX + 1 }
+        // h2 accepts this many frames between a block's first and its last, however little they hold.
+        let full_frames = header_list_max / PAYLOAD_MAX;
+        let middle_frames = (full_frames + full_frames / 4).max(5);
+
+        Self { remaining: HTTP2_PREFACE.len(), aliases, frames_max: middle_frames + 2 }
     }
 
     /// Decides on the start of `bytes`, which are not empty.
