@@ -159,8 +159,20 @@ fn check(name: &str, survivors: &[Survivor]) -> Result<(), String> {
         return Err(format!("it has no vote yet, and {} may have newer data; recover from that instead", voter.name));
     }
 
-    let newer = survivors.iter().find(|other| chosen.last_entry < other.last_entry);
-    newer.map_or(Ok(()), |newer| Err(format!("{} has newer data; recover from it instead", newer.name)))
+    if let Some(newer) = survivors.iter().find(|other| chosen.last_entry < other.last_entry) {
+        return Err(format!("{} has newer data; recover from it instead", newer.name));
+    }
+
+    // Any of them could be a learner, or far behind.
+    if chosen.last_entry.is_none() && survivors.len() > 1 {
+        return Err(format!(
+            "none of [{}] reports its log to the operator's token, so another may have newer data; delete the volumes and \
+             pods of all but the one to keep",
+            names(survivors)
+        ));
+    }
+
+    Ok(())
 }
 
 fn names<'a>(survivors: impl IntoIterator<Item = &'a Survivor>) -> String {

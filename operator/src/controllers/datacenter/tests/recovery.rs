@@ -172,6 +172,25 @@ async fn replacement_without_a_vote_makes_no_quorum_and_survives_only_after_a_co
 }
 
 #[tokio::test]
+async fn server_that_reports_no_log_survives_only_alone() {
+    let uncompared = "refused to recover from dc1-server-4: none of [dc1-server-3, dc1-server-4] reports its log to the \
+                      operator's token, so another may have newer data; delete the volumes and pods of all but the one \
+                      to keep";
+
+    for (lost, failure) in [(&[0, 1, 2][..], Some(uncompared)), (&[0, 1, 2, 3], None)] {
+        let cluster = without_volumes(5, lost).await;
+        cluster.servers().rejects_token = true;
+
+        confirm(&cluster, "dc1-server-4");
+        cluster.step().await;
+
+        let recovery = cluster.status()["recovery"].take();
+        assert_eq!(recovery["lastFailure"].as_str(), failure, "{lost:?}");
+        assert_eq!(recovery["phase"] == "Stopping", failure.is_none(), "{lost:?}");
+    }
+}
+
+#[tokio::test]
 async fn failed_job_deletes_no_volume_and_restarts_the_servers() {
     let cluster = without_volumes(3, &[0, 2]).await;
     let before = volumes(&cluster);
