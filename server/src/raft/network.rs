@@ -523,7 +523,8 @@ impl PeerClient {
             let chunk = snapshot.chunk(sent).map_err(broken)?;
             sent += chunk.len() as u64;
             let limit = if sent == length { INSTALL_DEADLINE } else { CHUNK_DEADLINE };
-            let request = Request::SnapshotChunk { bytes: (&chunk[..]).into() };
+            let lacks_quorum = links.lacks_quorum.load(Ordering::Relaxed).then_some(true);
+            let request = Request::SnapshotChunk { bytes: (&chunk[..]).into(), lacks_quorum };
             match connection.call_at_any_rate(&request, limit).await? {
                 Reply::SnapshotTaken if sent < length => {}
                 Reply::Snapshot(vote) => return Ok(vote.into()),

@@ -312,8 +312,8 @@ impl Service {
                 let (Ok(reply) | Err(reply)) = self.begin_snapshot(vote.into(), length, state);
                 async move { reply }.boxed()
             }
-            Request::SnapshotChunk { bytes } => {
-                let reply = self.chunk(&mut state.receiving, bytes).await;
+            Request::SnapshotChunk { bytes, lacks_quorum } => {
+                let reply = self.chunk(&mut state.receiving, bytes, lacks_quorum == Some(true)).await;
                 async move { reply }.boxed()
             }
         })
@@ -348,7 +348,7 @@ impl Service {
 
         match result.map(|result| Reply::from_append_result(result, last)) {
             Ok(reply @ Reply::HigherVote(_)) => reply,
-            Ok(Reply::Conflict) if flags.is_acknowledged => self.revert(previous.map_or(0, |it| it.index())),
+            Ok(Reply::Conflict) if flags.is_acknowledged => self.revert(previous.map_or(0, |entry| entry.index())),
             Ok(mut reply) => {
                 if let Reply::Appended { is_disk_full } = &mut reply {
                     *is_disk_full = self.log.is_full().then_some(true);
@@ -425,11 +425,18 @@ impl Service {
         }
     }
 
-    async fn chunk(&self, receiving: &mut Option<Receiving>, bytes: &[u8]) -> Reply {
+    async fn chunk(&self, receiving: &mut Option<Receiving>, bytes: &[u8], lacks_quorum: bool) -> Reply {
         let Some(mut current) = receiving.take() else {
             return failed("a part of a snapshot came before its beginning");
         };
-        self.links.contact.record_contact(current.vote);
+
+        // As for an append: a leader without a quorum must not make this server ready.
+        if lacks_quorum {
+            self.links.contact.restart_timer();
+        } else {
+            self.links.contact.record_contact(current.vote);
+        }
+
         let _handling = self.links.contact.handling();
         if let Err(error) = current.file.push(bytes) {
             return failed(error);

@@ -119,6 +119,9 @@ pub(super) enum Request<'b> {
     SnapshotChunk {
         #[b(0)]
         bytes: &'b ByteSlice,
+        /// As in [`Request::Append`].
+        #[n(1)]
+        lacks_quorum: Option<bool>,
     },
 }
 
@@ -396,6 +399,22 @@ mod tests {
         let introduction = Some(Introduction { run: 1, history: History::default() });
         let current = codec::encode(&Request::SnapshotBegin { vote, length: 5, introduction });
         assert!(matches!(codec::decode("request", &current), Ok(Released::SnapshotBegin(_, 5))));
+    }
+
+    #[test]
+    fn released_servers_ignore_the_mark_on_a_snapshot_chunk() {
+        #[derive(Encode, Decode)]
+        enum Released<'b> {
+            #[n(7)]
+            SnapshotChunk(#[b(0)] &'b ByteSlice),
+        }
+        let bytes = <&ByteSlice>::from(&b"part"[..]);
+
+        let released = codec::encode(&Released::SnapshotChunk(bytes));
+        assert!(matches!(codec::decode("request", &released), Ok(Request::SnapshotChunk { lacks_quorum: None, .. })));
+
+        let current = codec::encode(&Request::SnapshotChunk { bytes, lacks_quorum: Some(true) });
+        assert!(matches!(codec::decode("request", &current), Ok(Released::SnapshotChunk(read)) if read == bytes));
     }
 
     #[test]
