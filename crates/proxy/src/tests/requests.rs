@@ -340,6 +340,18 @@ async fn http2_path_that_is_too_long_gets_its_cause_and_leaves_hpacks_table_in_s
 }
 
 #[tokio::test]
+async fn http2_head_that_percent_encoding_would_spread_over_too_many_frames_spares_the_connection() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+
+    // h2 accepts 22 frames. The head has 21 as it is sent, and would have 23.
+    let path = [b"\x01\x03web\x04", &long_string(&format!("/?{}", "<".repeat(21_800)))[..]].concat();
+    let headers = [b"\0\x01a", &long_string(&"a".repeat(5_000))[..]].concat().repeat(62);
+    let _client = send_http2(&mesh, &[&[path, headers].concat(), b"\x01\x03web\x04\x05/next"]).await;
+
+    assert!(read(&mut mesh.accept().await, "\r\n\r\n").await.starts_with("GET /next "));
+}
+
+#[tokio::test]
 async fn empty_data_frames_do_not_end_the_connection() {
     let mesh = Mesh::start(Protocol::Http, 1).await;
     let head = frame(1, 4, 1, b"\x83\x86\x84\x01\x03web");

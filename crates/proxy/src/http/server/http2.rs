@@ -66,7 +66,8 @@ impl Server {
         let arrivals = Arrivals::new(!is_at_edge && window::is_local(&io.stream));
         let aliases = Arc::new(PathAliases::default());
         let limits = &self.client.limits;
-        let pseudo_headers = PseudoHeaders::new(Arc::clone(&aliases), limits.header_list);
+        let header_list_max = self.head_max.max(limits.header_list);
+        let pseudo_headers = PseudoHeaders::new(Arc::clone(&aliases), header_list_max);
         io.filter = Some(Box::new((pseudo_headers, ProtocolErrors::default())));
         let watchdog = self.client.idle_timeout.map(Watchdog::new);
 
@@ -78,7 +79,7 @@ impl Server {
             CONNECTION_WINDOW
         });
         builder.max_concurrent_streams(limits.streams).max_send_buffer_size(SEND_BUFFER);
-        builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
+        builder.max_header_list_size(header_list_max as u32);
         builder.max_pending_accept_reset_streams(limits.pending_resets);
         builder.max_local_error_reset_streams(limits.provoked_resets).max_concurrent_reset_streams(RESET_STREAMS_MAX);
         // Small frames do not stay in h2, and its budget would count those that cross a reset for the connection's life.

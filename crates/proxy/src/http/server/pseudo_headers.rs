@@ -82,6 +82,7 @@ pub(super) struct PseudoHeaders {
     aliases: Arc<PathAliases>,
     /// How many frames of a header block are held back to be examined together.
     frames_max: usize,
+    header_list_max: usize,
 }
 
 impl PseudoHeaders {
@@ -91,7 +92,7 @@ impl PseudoHeaders {
         let full_frames = header_list_max / PAYLOAD_MAX;
         let middle_frames = (full_frames + full_frames / 4).max(5);
 
-        Self { remaining: HTTP2_PREFACE.len(), aliases, frames_max: middle_frames + 2 }
+        Self { remaining: HTTP2_PREFACE.len(), aliases, frames_max: middle_frames + 2, header_list_max }
     }
 
     /// Decides on the start of `bytes`, which are not empty.
@@ -101,7 +102,7 @@ impl PseudoHeaders {
         while let Some(frame) = bytes.get(at..).and_then(FrameHeader::first_in) {
             if frame.kind() == HEADERS {
                 match HeaderBlock::read(&bytes[at..], self.frames_max) {
-                    Ok(block) => match rewrite(&block.fields, &self.aliases) {
+                    Ok(block) => match rewrite(&block.fields, &self.aliases, self.header_list_max) {
                         None => {}
                         Some(fields) if at == 0 => return Step::Replace(block.length, block.frames_with(&fields)),
                         // The frames before it pass first, and the next step replaces it.
@@ -120,12 +121,13 @@ impl PseudoHeaders {
 }
 
 /// The encoded `fields` with values that h2 accepts, if any had to change.
-fn rewrite(fields: &[u8], aliases: &PathAliases) -> Option<Vec<u8>> {
+fn rewrite(fields: &[u8], aliases: &PathAliases, header_list_max: usize) -> Option<Vec<u8>> {
+    let growth_max = header_list_max.saturating_sub(fields.len());
     let mut rest = fields;
     let mut rewritten = Vec::new();
     let mut copied = 0;
 
-    while let Some((length, replacement)) = next_field(&mut rest, aliases) {
+    while let Some((length, replacement)) = next_field(&mut rest, aliases, growth_max) {
         let Some(value) = replacement else { continue };
         let after = fields.len() - rest.len();
         rewritten.extend(&fields[copied..after - length]);
@@ -141,7 +143,7 @@ fn rewrite(fields: &[u8], aliases: &PathAliases) -> Option<Vec<u8>> {
 }
 
 /// Consumes a field. Returns the encoded length of its value and any replacement, or `None` behind the pseudo-headers.
-fn next_field(block: &mut &[u8], aliases: &PathAliases) -> Option<(usize, Option<Vec<u8>>)> {
+fn next_field(block: &mut &[u8], aliases: &PathAliases, growth_max: usize) -> Option<(usize, Option<Vec<u8>>)> {
     let (is_indexed, index) = match block.first()? {
         0x80.. => return integer(block, 7).map(|_| (0, None)),
         0x40.. => (true, integer(block, 6)?),
@@ -159,14 +161,15 @@ fn next_field(block: &mut &[u8], aliases: &PathAliases) -> Option<(usize, Option
     let value = string(block)?;
     let replacement = match &*name {
         b":authority" => decode(value).and_then(|it| valid_authority(&it)),
-        b":path" => decode(value).and_then(|path| valid_path(&path, is_indexed, aliases)),
+        b":path" => decode(value).and_then(|path| valid_path(&path, is_indexed, aliases, growth_max)),
         _ => None,
     };
     Some((before - block.len(), replacement))
 }
 
-/// What h2 gets for a `path` that it would reject or cut. `is_indexed` says whether the path enters the dynamic table.
-fn valid_path(path: &[u8], is_indexed: bool, aliases: &PathAliases) -> Option<Vec<u8>> {
+/// What h2 gets for a `path` that it would reject or cut. `is_indexed` says whether the path enters the dynamic table,
+/// and `growth_max` how many more bytes the header list has space for.
+fn valid_path(path: &[u8], is_indexed: bool, aliases: &PathAliases, growth_max: usize) -> Option<Vec<u8>> {
     // Such a request gets 431, as in HTTP/1.1. After h2's `PROTOCOL_ERROR`, Go's client would retry it until its timeout.
     let too_long = || Some(too_long_alias(if is_indexed { TABLE_SIZE } else { 0 }));
     if path.len() > PATH_MAX {
@@ -174,12 +177,13 @@ fn valid_path(path: &[u8], is_indexed: bool, aliases: &PathAliases) -> Option<Ve
     }
 
     let (encoded, _) = target::encode(path)?;
-    if encoded.len() > PATH_MAX {
-        return too_long();
+    let must_keep_length = is_indexed && path.len().min(encoded.len()) < TABLE_SIZE;
+    if must_keep_length {
+        return aliases.insert(encoded, path.len());
     }
 
-    let must_keep_length = is_indexed && path.len().min(encoded.len()) < TABLE_SIZE;
-    if must_keep_length { aliases.insert(encoded, path.len()) } else { Some(encoded) }
+    // A block that grew far beyond the limit would have so many frames that h2 closes the connection.
+    if encoded.len() > PATH_MAX.min(path.len() + growth_max) { too_long() } else { Some(encoded) }
 }
 
 /// An invalid authority with `_` for each percent sign, each bracket, and each colon but the last.
@@ -326,12 +330,12 @@ mod tests {
             let block = HeaderBlock::read(bytes, 2).ok();
 
             outcome(block.and_then(|block| {
-                let fields = rewrite(&block.fields, &aliases)?;
+                let fields = rewrite(&block.fields, &aliases, PATH_MAX)?;
                 let frames = block.frames_with(&fields);
                 let divided = HeaderBlock::read(&frames, fields.len().div_ceil(PAYLOAD_MAX));
 
                 assert!(divided.is_ok_and(|divided| divided.length == frames.len() && *divided.fields == fields));
-                assert!(rewrite(&fields, &aliases).is_none_or(|again| again == fields));
+                assert!(rewrite(&fields, &aliases, PATH_MAX).is_none_or(|again| again == fields));
                 Some(frames.len() / 64)
             }))
         });
