@@ -81,6 +81,8 @@ enum Bench {
     Proxy(proxy::Flags),
     /// TCP connections that reuse mTLS connections, beside proxies that make a handshake for each
     Reuse(proxy::reuse::Flags),
+    /// The built-in proxy beside that of another build, such as the last release
+    Builds(proxy::builds::Flags),
     /// CPU of a connection that an egress policy allows, beside a plain relay, and the memory of 100,000 names
     Egress(egress::Flags),
     /// Compare the built-in proxy with Envoy beside a sick instance, and on long and narrow links; needs root
@@ -156,6 +158,7 @@ fn main() -> anyhow::Result<()> {
         Bench::FleetPublisher(flags) => fleet::publisher::run(&flags),
         Bench::Proxy(flags) => proxy::run(&flags),
         Bench::Reuse(flags) => proxy::reuse::run(&flags),
+        Bench::Builds(flags) => proxy::builds::run(&flags),
         Bench::Egress(flags) => egress::run(&flags),
         Bench::Resilience(flags) => resilience::run(&flags),
         Bench::Peering(flags) => peering::run(&flags),

@@ -6,6 +6,7 @@
 //!
 //! `tcp` and `http` carry the same HTTP/1.1 requests. With `http` and `grpc`, each request also passes an L7 intention.
 
+pub(crate) mod builds;
 mod envoy;
 mod grpc;
 mod haproxy;

@@ -26,6 +26,8 @@ pub(super) enum Implementation<'a> {
     BuiltIn,
     /// With a handshake for each connection, and without post-quantum key exchange.
     BuiltInWithoutReuse,
+    /// The built-in proxy of this binary.
+    OtherBuild(&'a Path),
     Envoy(&'a Path),
     HaProxy {
         binary: &'a Path,
@@ -85,6 +87,10 @@ impl Mesh<'_> {
                 Implementation::BuiltIn => command.args(["connect", "proxy"]).args(common),
                 Implementation::BuiltInWithoutReuse => {
                     command.args(["connect", "proxy"]).args(common).env("LICTOR_POST_QUANTUM", "false")
+                }
+                Implementation::OtherBuild(binary) => {
+                    command = Command::new(binary);
+                    command.args(["connect", "proxy"]).args(common)
                 }
                 Implementation::Envoy(binary) if protocol == Protocol::Tcp => {
                     let config =
