@@ -147,32 +147,28 @@ fn check(name: &str, survivors: &[Survivor]) -> Result<(), String> {
     };
 
     // The replacement of a lost server has data before it has a vote, and without a quorum it never gets one.
-    let voting = Vec::from_iter(survivors.iter().filter(|survivor| !chosen.lists_as_learner(survivor)));
+    let witness = [chosen].into_iter().chain(survivors).find(|survivor| survivor.last_entry.is_some());
+    let is_learner = |survivor: &Survivor| witness.is_some_and(|witness| witness.lists_as_learner(survivor));
+
+    let voting = Vec::from_iter(survivors.iter().filter(|survivor| !is_learner(survivor)));
     if voting.len() > chosen.voters / 2 {
         return Err(format!("[{}] are a quorum and need no recovery; check the network between them", names(voting)));
     }
 
-    // No acknowledged write has waited for a learner, so its log can be far behind.
-    if chosen.lists_as_learner(chosen)
-        && let Some(voter) = voting.iter().find(|voter| voter.last_entry.is_none())
-    {
-        return Err(format!("it has no vote yet, and {} may have newer data; recover from that instead", voter.name));
-    }
-
-    if let Some(newer) = survivors.iter().find(|other| chosen.last_entry < other.last_entry) {
-        return Err(format!("{} has newer data; recover from it instead", newer.name));
-    }
-
-    // Any of them could be a learner, or far behind.
-    if chosen.last_entry.is_none() && survivors.len() > 1 {
+    // A learner may lack the operator's token for good, and no acknowledged write has waited for it.
+    let needs_comparison = |survivor: &&Survivor| survivor.name == name || !is_learner(survivor);
+    let unknown =
+        Vec::from_iter(survivors.iter().filter(needs_comparison).filter(|survivor| survivor.last_entry.is_none()));
+    if survivors.len() > 1 && !unknown.is_empty() {
         return Err(format!(
-            "none of [{}] reports its log to the operator's token, so another may have newer data; delete the volumes and \
-             pods of all but the one to keep",
-            names(survivors)
+            "[{}] reported no log, so it is unknown which server has the newest data; try again, and if this repeats, \
+             see docs/manual/recover-quorum.md",
+            names(unknown)
         ));
     }
 
-    Ok(())
+    let newer = survivors.iter().find(|other| chosen.last_entry < other.last_entry);
+    newer.map_or(Ok(()), |newer| Err(format!("{} has newer data; recover from it instead", newer.name)))
 }
 
 fn names<'a>(survivors: impl IntoIterator<Item = &'a Survivor>) -> String {

@@ -147,16 +147,23 @@ async fn election_brings_no_challenge() {
     assert_eq!(cluster.status()["recovery"], Value::Null);
 }
 
+/// The refusal of `member`, when the servers `unknown` have reported no log.
+fn uncompared(member: &str, unknown: &str) -> String {
+    format!(
+        "refused to recover from {member}: [{unknown}] reported no log, so it is unknown which server has the newest \
+         data; try again, and if this repeats, see docs/manual/recover-quorum.md"
+    )
+}
+
 #[tokio::test]
 async fn replacement_without_a_vote_makes_no_quorum_and_survives_only_after_a_comparison() {
-    let uncompared = "refused to recover from dc1-server-2: it has no vote yet, and dc1-server-1 may have newer data; \
-                      recover from that instead";
-
     for (member, without_token, failure) in [
         ("dc1-server-1", None, None),
         ("dc1-server-1", Some(2), None),
         ("dc1-server-2", None, None),
-        ("dc1-server-2", Some(1), Some(uncompared)),
+        ("dc1-server-1", Some(1), Some(uncompared("dc1-server-1", "dc1-server-1"))),
+        ("dc1-server-2", Some(1), Some(uncompared("dc1-server-2", "dc1-server-1"))),
+        ("dc1-server-2", Some(2), Some(uncompared("dc1-server-2", "dc1-server-2"))),
     ] {
         let cluster = without_volumes(3, &[0, 2]).await;
         cluster.servers().learners.insert(2);
@@ -166,18 +173,16 @@ async fn replacement_without_a_vote_makes_no_quorum_and_survives_only_after_a_co
         cluster.step().await;
 
         let recovery = cluster.status()["recovery"].take();
-        assert_eq!(recovery["lastFailure"].as_str(), failure, "{member}, {without_token:?}");
+        assert_eq!(recovery["lastFailure"].as_str(), failure.as_deref(), "{member}, {without_token:?}");
         assert_eq!(recovery["phase"] == "Stopping", failure.is_none(), "{member}, {without_token:?}");
     }
 }
 
 #[tokio::test]
 async fn server_that_reports_no_log_survives_only_alone() {
-    let uncompared = "refused to recover from dc1-server-4: none of [dc1-server-3, dc1-server-4] reports its log to the \
-                      operator's token, so another may have newer data; delete the volumes and pods of all but the one \
-                      to keep";
+    let refusal = uncompared("dc1-server-4", "dc1-server-3, dc1-server-4");
 
-    for (lost, failure) in [(&[0, 1, 2][..], Some(uncompared)), (&[0, 1, 2, 3], None)] {
+    for (lost, failure) in [(&[0, 1, 2][..], Some(refusal.as_str())), (&[0, 1, 2, 3], None)] {
         let cluster = without_volumes(5, lost).await;
         cluster.servers().rejects_token = true;
 
@@ -187,6 +192,19 @@ async fn server_that_reports_no_log_survives_only_alone() {
         let recovery = cluster.status()["recovery"].take();
         assert_eq!(recovery["lastFailure"].as_str(), failure, "{lost:?}");
         assert_eq!(recovery["phase"] == "Stopping", failure.is_none(), "{lost:?}");
+    }
+}
+
+#[tokio::test]
+async fn voter_that_reports_no_log_does_not_count_as_older() {
+    for member in ["dc1-server-3", "dc1-server-4"] {
+        let cluster = without_volumes(5, &[0, 1, 2]).await;
+        cluster.servers().without_token = Some(3);
+
+        confirm(&cluster, member);
+        cluster.step().await;
+
+        assert_eq!(cluster.status()["recovery"]["lastFailure"], uncompared(member, "dc1-server-3"));
     }
 }
 
