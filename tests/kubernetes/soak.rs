@@ -72,6 +72,8 @@ fn usage_is_level_in_the_second_half(fixture: &Fixture) -> Outcome {
     let (mut cycles, mut calls) = (0, 0);
     while began.elapsed() < length {
         cycles += 1;
+        let faults_before = faults.len();
+
         match cycle(fixture, cycles) {
             Ok(tallies) => {
                 calls += tallies.iter().map(|tally| tally.count("") + tally.failed()).sum::<usize>();
@@ -86,6 +88,11 @@ fn usage_is_level_in_the_second_half(fixture: &Fixture) -> Outcome {
                 samples.push((began.elapsed(), usages));
             }
             Err(error) => faults.push(format!("sample {cycles}: {error}")),
+        }
+
+        // At once, while the pods' logs and the events still show the cause.
+        for fault in &faults[faults_before..] {
+            harness.log(&format!("fault: {fault}"));
         }
     }
     harness.log(&format!("summary: soak: {cycles} cycles and {calls} calls in {} s", length.as_secs()));
