@@ -22,6 +22,10 @@ use crate::http::target;
 const PATH_MAX: usize = u16::MAX as usize - 1;
 /// The default of `SETTINGS_HEADER_TABLE_SIZE`. A longer entry empties the dynamic table, whatever its length.
 const TABLE_SIZE: usize = 4096;
+/// The frames of a header block under a sidecar's default limit. No more are held back, because each read copies them.
+const HELD_FRAMES_MAX: usize = 22;
+/// What a block's frames hold besides a rewritten path and the other fields: a priority, and the path's length.
+const BLOCK_OVERHEAD: usize = 9;
 /// The symbols of HPACK's Huffman code by the length of their codes (RFC 7541, appendix B). The code is canonical.
 const SYMBOLS: [&[u8]; 30] = [
     b"",
@@ -82,7 +86,8 @@ pub(super) struct PseudoHeaders {
     aliases: Arc<PathAliases>,
     /// How many frames of a header block are held back to be examined together.
     frames_max: usize,
-    header_list_max: usize,
+    /// The encoded fields of a larger block need so many frames that h2 closes the connection.
+    fields_max: usize,
 }
 
 impl PseudoHeaders {
@@ -91,8 +96,14 @@ impl PseudoHeaders {
         // h2 accepts this many frames between a block's first and its last, however little they hold.
         let full_frames = header_list_max / PAYLOAD_MAX;
         let middle_frames = (full_frames + full_frames / 4).max(5);
+        let frames = middle_frames + 2;
 
-        Self { remaining: HTTP2_PREFACE.len(), aliases, frames_max: middle_frames + 2, header_list_max }
+        Self {
+            remaining: HTTP2_PREFACE.len(),
+            aliases,
+            frames_max: frames.min(HELD_FRAMES_MAX),
+            fields_max: frames * PAYLOAD_MAX - BLOCK_OVERHEAD,
+        }
     }
 
     /// Decides on the start of `bytes`, which are not empty.
@@ -102,7 +113,7 @@ impl PseudoHeaders {
         while let Some(frame) = bytes.get(at..).and_then(FrameHeader::first_in) {
             if frame.kind() == HEADERS {
                 match HeaderBlock::read(&bytes[at..], self.frames_max) {
-                    Ok(block) => match rewrite(&block.fields, &self.aliases, self.header_list_max) {
+                    Ok(block) => match rewrite(&block.fields, &self.aliases, self.fields_max) {
                         None => {}
                         Some(fields) if at == 0 => return Step::Replace(block.length, block.frames_with(&fields)),
                         // The frames before it pass first, and the next step replaces it.
@@ -121,8 +132,8 @@ impl PseudoHeaders {
 }
 
 /// The encoded `fields` with values that h2 accepts, if any had to change.
-fn rewrite(fields: &[u8], aliases: &PathAliases, header_list_max: usize) -> Option<Vec<u8>> {
-    let growth_max = header_list_max.saturating_sub(fields.len());
+fn rewrite(fields: &[u8], aliases: &PathAliases, fields_max: usize) -> Option<Vec<u8>> {
+    let growth_max = fields_max.saturating_sub(fields.len());
     let mut rest = fields;
     let mut rewritten = Vec::new();
     let mut copied = 0;
@@ -159,17 +170,19 @@ fn next_field(block: &mut &[u8], aliases: &PathAliases, growth_max: usize) -> Op
     };
     let before = block.len();
     let value = string(block)?;
+    let length = before - block.len();
+
     let replacement = match &*name {
         b":authority" => decode(value).and_then(|it| valid_authority(&it)),
-        b":path" => decode(value).and_then(|path| valid_path(&path, is_indexed, aliases, growth_max)),
+        b":path" => decode(value).and_then(|path| valid_path(&path, is_indexed, aliases, length + growth_max)),
         _ => None,
     };
-    Some((before - block.len(), replacement))
+    Some((length, replacement))
 }
 
 /// What h2 gets for a `path` that it would reject or cut. `is_indexed` says whether the path enters the dynamic table,
-/// and `growth_max` how many more bytes the header list has space for.
-fn valid_path(path: &[u8], is_indexed: bool, aliases: &PathAliases, growth_max: usize) -> Option<Vec<u8>> {
+/// and `space` how many bytes its block can spare for it.
+fn valid_path(path: &[u8], is_indexed: bool, aliases: &PathAliases, space: usize) -> Option<Vec<u8>> {
     // Such a request gets 431, as in HTTP/1.1. After h2's `PROTOCOL_ERROR`, Go's client would retry it until its timeout.
     let too_long = || Some(too_long_alias(if is_indexed { TABLE_SIZE } else { 0 }));
     if path.len() > PATH_MAX {
@@ -182,8 +195,7 @@ fn valid_path(path: &[u8], is_indexed: bool, aliases: &PathAliases, growth_max: 
         return aliases.insert(encoded, path.len());
     }
 
-    // A block that grew far beyond the limit would have so many frames that h2 closes the connection.
-    if encoded.len() > PATH_MAX.min(path.len() + growth_max) { too_long() } else { Some(encoded) }
+    if encoded.len() > PATH_MAX.min(space) { too_long() } else { Some(encoded) }
 }
 
 /// An invalid authority with `_` for each percent sign, each bracket, and each colon but the last.
@@ -317,6 +329,21 @@ mod tests {
             }
         }
         assert!(agreed > 10_000, "{agreed}");
+    }
+
+    #[test]
+    fn path_within_the_limit_is_encoded_although_huffman_code_has_lengthened_it() {
+        // `/?` takes two bytes, and eight times `<` takes 15.
+        let start = b"\x63\xfc";
+        let eight = b"\xff\xf9\xff\xf3\xff\xe7\xff\xcf\xff\x9f\xff\x3f\xfe\x7f\xfc";
+        let mut fields = vec![0x04];
+        write_string(&mut fields, &[start, &eight.repeat(2_250)[..]].concat());
+        fields[1] |= 0x80;
+
+        let filter = PseudoHeaders::new(Arc::default(), 64 * 1024);
+        let rewritten = rewrite(&fields, &filter.aliases, filter.fields_max).unwrap();
+
+        assert!(rewritten.ends_with("%3C".repeat(18_000).as_bytes()), "{} bytes", rewritten.len());
     }
 
     #[test]
