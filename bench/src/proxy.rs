@@ -11,6 +11,7 @@ mod envoy;
 mod grpc;
 mod haproxy;
 mod leaf;
+mod open_connections;
 mod pair;
 pub(crate) mod reuse;
 pub(crate) mod traffic;

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::pair::{Implementation, Mesh, Pair};
-use super::traffic::Shape;
-use super::{BULK, Protocol, SMALL, grpc_round, start_agent};
+use super::{Protocol, grpc_round, open_connections, start_agent};
 use crate::Common;
 use crate::paired::{FAILED, Row, Table, cost, rate};
 use crate::report::heading;
@@ -65,16 +64,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
 }
 
 fn round(pair: &Pair) -> anyhow::Result<[f64; REQUEST_ROWS.len()]> {
-    let measure = |shape: Shape| pair.measure(|upstream| shape.run(upstream, DURATION));
-    let usual = Shape { connections: 1, response_bytes: SMALL, interval: None, reconnects: false };
+    let round = open_connections::measure(pair, DURATION)?;
 
-    let (busy, busy_cpu) = measure(Shape { connections: 64, ..usual })?;
-    let (bulk, bulk_cpu) = measure(Shape { response_bytes: BULK, ..usual })?;
-
-    Ok([
-        busy.rate(),
-        busy_cpu / busy.count() * 1e6,
-        bulk_cpu / (bulk.count() * BULK as f64) * 1e12,
-        (busy.failed + bulk.failed).into(),
-    ])
+    Ok([round.requests_per_second, round.cpu_micros_per_request, round.cpu_millis_per_gb, round.failed])
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::pair::{Implementation, Mesh, Pair};
 use super::traffic::Shape;
-use super::{BULK, Protocol, SMALL, start_agent};
+use super::{Protocol, SMALL, open_connections, start_agent};
 use crate::Common;
 use crate::paired::{FAILED, Row, Table, cost, rate};
 use crate::report::heading;
@@ -46,18 +46,15 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
 }
 
 fn round(pair: &Pair) -> anyhow::Result<[f64; ROWS.len()]> {
-    let measure = |shape: Shape| pair.measure(|upstream| shape.run(upstream, DURATION));
-    let usual = Shape { connections: 1, response_bytes: SMALL, interval: None, reconnects: false };
-
-    let (fresh, fresh_cpu) = measure(Shape { connections: 16, reconnects: true, ..usual })?;
-    let (busy, busy_cpu) = measure(Shape { connections: 64, ..usual })?;
-    let (bulk, bulk_cpu) = measure(Shape { response_bytes: BULK, ..usual })?;
+    let shape = Shape { connections: 16, response_bytes: SMALL, interval: None, reconnects: true };
+    let (fresh, fresh_cpu) = pair.measure(|upstream| shape.run(upstream, DURATION))?;
+    let open = open_connections::measure(pair, DURATION)?;
 
     Ok([
         fresh.rate(),
         fresh_cpu / fresh.count() * 1e6,
-        busy_cpu / busy.count() * 1e6,
-        bulk_cpu / (bulk.count() * BULK as f64) * 1e12,
-        (fresh.failed + busy.failed + bulk.failed).into(),
+        open.cpu_micros_per_request,
+        open.cpu_millis_per_gb,
+        f64::from(fresh.failed) + open.failed,
     ])
 }
