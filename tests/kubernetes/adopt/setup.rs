@@ -165,7 +165,7 @@ pub(super) fn install(harness: &Harness, has_acls: bool) -> Outcome<Addresses> {
 /// Replaces all pods of Consul. A server is ready before it votes again, so a rollout could lose one for good.
 pub(super) fn replace_pods(harness: &Harness, addresses: &Addresses) -> Outcome {
     for pod in ["consul-server-0", "consul-server-1", "consul-server-2"] {
-        harness.kubectl(&["delete", "pod", "-n", "consul", pod])?;
+        harness.delete_stateful_pods("consul", &[pod], &[])?;
 
         harness.eventually(&format!("{pod} to vote"), seconds(180), || {
             let address = harness.kubectl(&["get", "pod", "-n", "consul", pod, "-o=jsonpath={.status.podIP}:8300"])?;
