@@ -135,18 +135,25 @@ impl ServerDatacenter {
     /// Resolves `credential` for agent-local endpoints. Operators need those to repair a leaderless cluster, so this
     /// falls back to the local state, like a stale read.
     async fn rules_at_agents(&self, credential: &Credential) -> Result<Rules, ApiError> {
-        match timeout(LEADER_SILENT_AFTER, self.cluster.fresh()).await {
-            Ok(waited) => waited?,
-            Err(_) => {
-                // A token that is unknown here may be known to the unreachable servers.
-                if self.cluster.is_member()
-                    && !self.cluster.is_led()
-                    && let Ok(rules) = self.permissions.resolve(credential)
-                {
-                    return Ok(rules);
-                }
-                self.cluster.fresh().await?;
-            }
+        let waited = timeout(LEADER_SILENT_AFTER, self.cluster.fresh()).await;
+        let found_no_leader = match &waited {
+            // With a short `rpc_hold_timeout`, the wait fails before the timeout.
+            Ok(result) => result.as_ref().is_err_and(|error| error.kind == ErrorKind::NoLeader),
+            Err(_) => true,
+        };
+
+        // A token that is unknown here may be known to the unreachable servers.
+        if found_no_leader
+            && self.cluster.is_member()
+            && !self.cluster.is_led()
+            && let Ok(rules) = self.permissions.resolve(credential)
+        {
+            return Ok(rules);
+        }
+
+        match waited {
+            Ok(result) => result?,
+            Err(_) => self.cluster.fresh().await?,
         }
         self.permissions.resolve(credential)
     }

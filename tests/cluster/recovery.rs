@@ -28,9 +28,14 @@ fn recover(directories: &[&PathBuf]) -> (bool, String) {
 /// Operators need the surviving agents' endpoints for recovery, even if no leader was reachable since they started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_without_quorum_serves_agent_endpoints_to_known_token() {
+    tokio::join!(serve_agent_endpoints_without_quorum("7s"), serve_agent_endpoints_without_quorum("1s"));
+}
+
+async fn serve_agent_endpoints_without_quorum(hold_timeout: &str) {
+    let hold = format!("-hcl=performance {{ rpc_hold_timeout = \"{hold_timeout}\" }}");
     let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
     let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
-    let mut cluster = TestCluster::start_with(3, &[acl]).await;
+    let mut cluster = TestCluster::start_with(3, &[acl, hold]).await;
     let owner = cluster.servers[0].client_with(Some(MANAGEMENT));
     eventually("the server knows the token", RETURN_LIMIT, || owner.get_bytes("/v1/catalog/nodes", &[("stale", "")]))
         .await;
