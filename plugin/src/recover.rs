@@ -166,6 +166,15 @@ async fn probe(cluster: &Cluster, datacenter: &Datacenter, name: &str, token: &s
 }
 
 fn newest(survivors: Vec<Survivor>) -> Result<String> {
+    let uncompared = Vec::from_iter(survivors.iter().filter(|survivor| survivor.last_entry.is_none()));
+    if survivors.len() > 1 && !uncompared.is_empty() {
+        let names = some_of(uncompared.iter().map(|survivor| &survivor.name));
+        return Err(Error::new(format!(
+            "{names} reported no log, so it is unknown which server has the newest data: try again with a token \
+             that may read agents, or name the survivor with --from"
+        )));
+    }
+
     let newest = survivors.into_iter().max_by_key(|survivor| survivor.last_entry);
     newest.map(|survivor| survivor.name).ok_or_else(|| {
         Error::new("no running server has data: bring back one whose volume is intact, or restore a backup")
@@ -259,11 +268,21 @@ mod tests {
         }
     }
 
+    fn survivor(name: &str, last_entry: Option<(u64, u64)>) -> Survivor {
+        Survivor { name: name.to_owned(), last_entry }
+    }
+
+    #[test]
+    fn server_that_reports_no_log_is_proposed_only_alone() {
+        let error = newest(vec![survivor("a", Some((2, 90))), survivor("b", None)]).unwrap_err();
+
+        assert_has(&error.to_string(), "b reported no log");
+        assert_eq!(newest(vec![survivor("b", None)]).unwrap(), "b");
+    }
+
     #[test]
     fn higher_term_wins_over_higher_index() {
-        let survivor = |name: &str, last_entry| Survivor { name: name.to_owned(), last_entry };
-        let survivors = vec![survivor("a", Some((2, 90))), survivor("b", Some((3, 80))), survivor("c", None)];
-        assert_eq!(newest(survivors).unwrap(), "b");
+        assert_eq!(newest(vec![survivor("a", Some((2, 90))), survivor("b", Some((3, 80)))]).unwrap(), "b");
         assert_has(&newest(Vec::new()).unwrap_err().to_string(), "restore a backup");
     }
 }

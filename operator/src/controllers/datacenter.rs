@@ -36,6 +36,7 @@ mod server_ca;
 mod state;
 mod status;
 mod steps;
+mod survivors;
 mod validate;
 mod volumes;
 

@@ -149,7 +149,7 @@ pub(crate) fn heal(fixture: &Fixture) -> Outcome {
     without_loss(datacenter, "one-volume", |_| {
         datacenter.transfer_leadership("ops-server-1")?;
         datacenter.kubectl(&["delete", "pvc", "data-ops-server-1", "--wait=false"])?;
-        datacenter.kubectl(&["delete", "pod", "ops-server-1", "--grace-period=1"])?;
+        fixture.harness.delete_stateful_pods(super::NAME, &["ops-server-1"], &["--grace-period=1"])?;
         datacenter.wait(&[("Ready", "ServersMissing")])?;
         datacenter.settle().map(drop)
     })?;
@@ -159,6 +159,13 @@ pub(crate) fn heal(fixture: &Fixture) -> Outcome {
     // member's name for 30 s.
     fixture.harness.eventually("the new server in both gossip pools", seconds(120), || {
         expect("their members", &gossip_members(datacenter)?, json!([3, 3]))
+    })
+}
+
+fn wait_for_api(datacenter: Datacenter<'_>, pod: &str) -> Outcome {
+    datacenter.0.eventually(&format!("the API of {pod}"), seconds(120), || {
+        let address = datacenter.kubectl(&["get", "pod", pod, "-o=jsonpath={.status.podIP}"])?;
+        datacenter.0.curl(&[&format!("http://{address}:8500/v1/status/peers")]).map(drop)
     })
 }
 
@@ -177,6 +184,10 @@ pub(crate) fn recover(fixture: &Fixture) -> Outcome {
         datacenter.transfer_leadership("ops-server-1")?;
         datacenter.kubectl(&["delete", "pvc", "data-ops-server-0", "data-ops-server-2", "--wait=false"])?;
         fixture.harness.delete_stateful_pods(super::NAME, &["ops-server-0", "ops-server-2"], &["--grace-period=1"])?;
+        // The operator refuses a recovery while a server runs without responding.
+        wait_for_api(datacenter, "ops-server-0")?;
+        wait_for_api(datacenter, "ops-server-2")?;
+
         let first = challenge(&Value::Null)?;
         datacenter.edit(json!({"recovery": {"fromMember": "ops-server-0", "confirm": first}}))?;
         challenge(&first)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Pod, Secret};
+use k8s_openapi::api::core::v1::{Event, Node, PersistentVolumeClaim, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
@@ -150,4 +150,16 @@ async fn secret(secrets: &Api<Secret>, name: Option<String>) -> Result<Option<Ob
         resource_version: secret.resource_version(),
         data: secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect(),
     }))
+}
+
+/// The node of a pod. `None` if the pod is not scheduled, or its node has been deleted.
+pub(super) async fn node(client: &Client, pod: &Pod) -> Result<Option<Node>, ApiError> {
+    let Some(name) = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref()) else {
+        return Ok(None);
+    };
+
+    // The operator may list nodes, but not get them.
+    let selected = ListParams::default().fields(&format!("metadata.name={name}"));
+    let nodes = Api::<Node>::all(client.clone()).list(&selected).await.map_err(ApiError::of("read node", name))?;
+    Ok(nodes.items.into_iter().find(|node| node.metadata.name.as_ref() == Some(name)))
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::ListParams;
-use kube::{Api, ResourceExt};
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
 use lictor_crds::v1alpha1::Member;
 
 use super::status::Outcome;
-use super::{Pass, features};
+use super::{Pass, features, fetch};
+use crate::k8s::error::chain;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 
@@ -75,11 +75,8 @@ async fn build(pass: &Pass<'_>, ordinal: i32) -> Option<(Option<String>, String)
 
 /// `None` while the pod is not scheduled, or if its node cannot be read.
 async fn zone(pass: &Pass<'_>, pod: &Pod) -> Option<Option<String>> {
-    let name = pod.spec.as_ref()?.node_name.as_ref()?;
-    // The operator may list nodes, but not get them.
-    let selected = ListParams::default().fields(&format!("metadata.name={name}"));
-    let nodes = Api::<Node>::all(pass.context.client.clone()).list(&selected).await;
-    let nodes = nodes.inspect_err(|error| tracing::debug!(%error, node = name, "failed to read a node's zone")).ok()?;
-    let node = nodes.items.into_iter().find(|node| node.metadata.name.as_ref() == Some(name))?;
+    let node = fetch::node(&pass.context.client, pod).await;
+    let node =
+        node.inspect_err(|error| tracing::debug!(error = chain(error), "failed to read a node's zone")).ok()??;
     Some(node.labels().get(ZONE).cloned())
 }

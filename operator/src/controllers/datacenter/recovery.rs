@@ -11,7 +11,6 @@
 //!   volumes and at most one server per node, one of them could take the only node that the survivor can run on.
 //! - A challenge counts once, also if the attempt is refused or fails.
 
-use futures_util::future::join_all;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt;
@@ -23,37 +22,10 @@ use super::apply::same_uid;
 use super::flow::Flow;
 use super::rolling_update::is_ready;
 use super::status::{Blocker, Outcome};
-use super::{Pass, build};
+use super::{Pass, build, survivors};
 use crate::k8s::digest::digest;
 use crate::k8s::error::ApiError;
-use crate::k8s::names::RPC_PORT;
 use crate::k8s::time::whole_second;
-use crate::servers::Servers;
-
-/// What a running server with Raft data reports.
-struct Survivor {
-    name: String,
-    /// Its RPC address.
-    address: String,
-    /// The voters in its configuration.
-    voters: usize,
-    /// Term and index of its last log entry, if it can authorize that request.
-    last_entry: Option<(u64, u64)>,
-    /// Its Raft configuration as Consul prints it, under the same condition.
-    configuration: String,
-}
-
-impl Survivor {
-    /// Whether its configuration lists `other` as a server that has yet to get its vote. That server itself may lack
-    /// the operator's token, and so report nothing.
-    fn lists_as_learner(&self, other: &Self) -> bool {
-        let end = format!(" Address:{}", other.address);
-
-        self.configuration
-            .split(['{', '}'])
-            .any(|entry| entry.starts_with("Suffrage:Nonvoter ") && entry.ends_with(&end))
-    }
-}
 
 /// Whether a recovery is in progress, so that no server may run but the [`starting_survivor`].
 pub(super) fn is_active(datacenter: &ConsulDatacenter) -> bool {
@@ -116,63 +88,10 @@ async fn await_confirmation(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Resu
     if has_leader {
         return Err(refused("the servers have a leader".to_owned()));
     }
-    let survivors = join_all((0..pass.size).map(|ordinal| survivor(servers, ordinal))).await;
-    check(&spec.from_member, &survivors.into_iter().flatten().collect::<Vec<_>>()).map_err(refused)?;
+    survivors::check(pass, servers, &spec.from_member).await.map_err(refused)?;
     (state.phase, state.last_failure) = (Some(RecoveryPhase::Stopping), None);
     state.from_member = Some(spec.from_member.clone());
     Ok(())
-}
-
-async fn survivor(servers: &Servers, ordinal: i32) -> Option<Survivor> {
-    // A server with an empty volume knows no peers.
-    let voters =
-        servers.at(ordinal).get("/v1/status/peers").await.ok()?.as_array().map(Vec::len).filter(|it| *it > 0)?;
-
-    let agent = servers.at(ordinal).get("/v1/agent/self").await.unwrap_or_default();
-    let raft = &agent["Stats"]["raft"];
-    let number = |key: &str| raft[key].as_str()?.parse::<u64>().ok();
-
-    Some(Survivor {
-        name: servers.names().pod(ordinal),
-        address: format!("{}:{RPC_PORT}", servers.names().pod_host(ordinal)),
-        voters,
-        last_entry: number("last_log_term").zip(number("last_log_index")),
-        configuration: raft["latest_configuration"].as_str().unwrap_or_default().to_owned(),
-    })
-}
-
-fn check(name: &str, survivors: &[Survivor]) -> Result<(), String> {
-    let Some(chosen) = survivors.iter().find(|survivor| survivor.name == name) else {
-        return Err(format!("it does not respond or has no data; the servers that do are [{}]", names(survivors)));
-    };
-
-    // The replacement of a lost server has data before it has a vote, and without a quorum it never gets one.
-    let witness = [chosen].into_iter().chain(survivors).find(|survivor| survivor.last_entry.is_some());
-    let is_learner = |survivor: &Survivor| witness.is_some_and(|witness| witness.lists_as_learner(survivor));
-
-    let voting = Vec::from_iter(survivors.iter().filter(|survivor| !is_learner(survivor)));
-    if voting.len() > chosen.voters / 2 {
-        return Err(format!("[{}] are a quorum and need no recovery; check the network between them", names(voting)));
-    }
-
-    // A learner may lack the operator's token for good, and no acknowledged write has waited for it.
-    let needs_comparison = |survivor: &&Survivor| survivor.name == name || !is_learner(survivor);
-    let unknown =
-        Vec::from_iter(survivors.iter().filter(needs_comparison).filter(|survivor| survivor.last_entry.is_none()));
-    if survivors.len() > 1 && !unknown.is_empty() {
-        return Err(format!(
-            "[{}] reported no log, so it is unknown which server has the newest data; try again, and if this repeats, \
-             see docs/manual/recover-quorum.md",
-            names(unknown)
-        ));
-    }
-
-    let newer = survivors.iter().find(|other| chosen.last_entry < other.last_entry);
-    newer.map_or(Ok(()), |newer| Err(format!("{} has newer data; recover from it instead", newer.name)))
-}
-
-fn names<'a>(survivors: impl IntoIterator<Item = &'a Survivor>) -> String {
-    Vec::from_iter(survivors.into_iter().map(|survivor| survivor.name.as_str())).join(", ")
 }
 
 fn stop(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<String, String> {

@@ -40,6 +40,8 @@ pub(super) struct State {
     pub learners: BTreeSet<i64>,
     /// Ordinals whose server does not run although its pod exists.
     pub down: BTreeSet<i64>,
+    /// Ordinals whose server runs, but does not respond to the operator.
+    pub silent: BTreeSet<i64>,
     /// Ids that may never return.
     removed: BTreeSet<String>,
     /// The ids whose volumes the test has deleted.
@@ -385,6 +387,7 @@ impl Backend for RaftCluster {
         }
         let is_reachable = self.api.admits(call.method != http::Method::GET)
             && !state.blocks_operator
+            && !state.silent.contains(&call.ordinal.into())
             && state.running.contains_key(&call.ordinal.into())
             && state.accepts(&call.credentials.ca_pem, self.clock.now());
         let token = &call.credentials.token;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::cluster::{CORE, TestCluster, claim, pod};
+use super::cluster::{CORE, RESOURCE, TestCluster, claim, pod};
 
 /// A datacenter that has lost these volumes, and offers a challenge.
 pub(super) async fn without_volumes(replicas: i32, lost: &[i64]) -> TestCluster {
@@ -147,51 +147,52 @@ async fn election_brings_no_challenge() {
     assert_eq!(cluster.status()["recovery"], Value::Null);
 }
 
-/// The refusal of `member`, when the servers `unknown` have reported no log.
-fn uncompared(member: &str, unknown: &str) -> String {
-    format!(
-        "refused to recover from {member}: [{unknown}] reported no log, so it is unknown which server has the newest \
-         data; try again, and if this repeats, see docs/manual/recover-quorum.md"
-    )
+/// Attempts a recovery from `member`. Returns why it is refused.
+async fn attempt(cluster: &TestCluster, member: &str) -> Option<String> {
+    confirm(cluster, member);
+    cluster.pass().await.expect("it passes");
+
+    let recovery = cluster.status()["recovery"].take();
+    let failure = recovery["lastFailure"].as_str().map(str::to_owned);
+    assert_eq!(recovery["phase"] == "Stopping", failure.is_none(), "{recovery}");
+    failure
+}
+
+/// The servers that a refusal names because they have reported no log.
+fn uncompared(refusal: &str) -> &str {
+    let (before, _) = refusal.split_once("] reported no log").unwrap_or_else(|| panic!("{refusal}"));
+    before.rsplit('[').next().expect("a list")
 }
 
 #[tokio::test]
-async fn replacement_without_a_vote_makes_no_quorum_and_survives_only_after_a_comparison() {
-    for (member, without_token, failure) in [
+async fn replacement_without_a_vote_makes_no_quorum_but_is_compared() {
+    for (member, without_token, expected) in [
         ("dc1-server-1", None, None),
-        ("dc1-server-1", Some(2), None),
         ("dc1-server-2", None, None),
-        ("dc1-server-1", Some(1), Some(uncompared("dc1-server-1", "dc1-server-1"))),
-        ("dc1-server-2", Some(1), Some(uncompared("dc1-server-2", "dc1-server-1"))),
-        ("dc1-server-2", Some(2), Some(uncompared("dc1-server-2", "dc1-server-2"))),
+        ("dc1-server-1", Some(2), Some("dc1-server-2")),
+        ("dc1-server-1", Some(1), Some("dc1-server-1")),
+        ("dc1-server-2", Some(1), Some("dc1-server-1")),
+        ("dc1-server-2", Some(2), Some("dc1-server-2")),
     ] {
         let cluster = without_volumes(3, &[0, 2]).await;
         cluster.servers().learners.insert(2);
         cluster.servers().without_token = without_token;
 
-        confirm(&cluster, member);
-        cluster.step().await;
+        let refusal = attempt(&cluster, member).await;
 
-        let recovery = cluster.status()["recovery"].take();
-        assert_eq!(recovery["lastFailure"].as_str(), failure.as_deref(), "{member}, {without_token:?}");
-        assert_eq!(recovery["phase"] == "Stopping", failure.is_none(), "{member}, {without_token:?}");
+        assert_eq!(refusal.as_deref().map(uncompared), expected, "{member}, {without_token:?}");
     }
 }
 
 #[tokio::test]
 async fn server_that_reports_no_log_survives_only_alone() {
-    let refusal = uncompared("dc1-server-4", "dc1-server-3, dc1-server-4");
-
-    for (lost, failure) in [(&[0, 1, 2][..], Some(refusal.as_str())), (&[0, 1, 2, 3], None)] {
+    for (lost, expected) in [(&[0, 1, 2][..], Some("dc1-server-3, dc1-server-4")), (&[0, 1, 2, 3], None)] {
         let cluster = without_volumes(5, lost).await;
         cluster.servers().rejects_token = true;
 
-        confirm(&cluster, "dc1-server-4");
-        cluster.step().await;
+        let refusal = attempt(&cluster, "dc1-server-4").await;
 
-        let recovery = cluster.status()["recovery"].take();
-        assert_eq!(recovery["lastFailure"].as_str(), failure, "{lost:?}");
-        assert_eq!(recovery["phase"] == "Stopping", failure.is_none(), "{lost:?}");
+        assert_eq!(refusal.as_deref().map(uncompared), expected, "{lost:?}");
     }
 }
 
@@ -201,11 +202,51 @@ async fn voter_that_reports_no_log_does_not_count_as_older() {
         let cluster = without_volumes(5, &[0, 1, 2]).await;
         cluster.servers().without_token = Some(3);
 
-        confirm(&cluster, member);
-        cluster.step().await;
-
-        assert_eq!(cluster.status()["recovery"]["lastFailure"], uncompared(member, "dc1-server-3"));
+        assert_eq!(attempt(&cluster, member).await.as_deref().map(uncompared), Some("dc1-server-3"));
     }
+}
+
+#[tokio::test]
+async fn server_that_does_not_respond_counts_as_gone_only_if_it_cannot_run() {
+    let running = json!({ "name": "server", "state": { "running": {} } });
+    let unmounted = json!({ "name": "server", "state": { "waiting": {} } });
+    let restarting =
+        json!({ "name": "server", "state": { "waiting": {} }, "lastState": { "terminated": { "exitCode": 137 } } });
+
+    for (container, node_ready, expected) in [
+        (&running, Some("True"), Some("dc1-server-3")),
+        (&restarting, Some("True"), Some("dc1-server-3")),
+        (&unmounted, Some("True"), None),
+        (&running, Some("Unknown"), None),
+        (&running, None, None),
+    ] {
+        let cluster = without_volumes(5, &[0, 1, 2]).await;
+        cluster.servers().silent.insert(3);
+        cluster.patch(&pod(3), json!({ "status": { "containerStatuses": [container] } }));
+        if let Some(ready) = node_ready {
+            let status = json!({ "conditions": [{ "type": "Ready", "status": ready }] });
+            cluster.api.hold("/api/v1/nodes/n3", json!({ "metadata": { "name": "n3" }, "status": status }));
+        }
+
+        let refusal = attempt(&cluster, "dc1-server-4").await;
+
+        assert_eq!(refusal.as_deref().map(uncompared), expected, "{container}, {node_ready:?}");
+    }
+}
+
+#[tokio::test]
+async fn comparison_is_skipped_only_for_the_survivor_that_a_user_has_confirmed() {
+    let cluster = without_volumes(5, &[0, 1, 2]).await;
+    cluster.servers().without_token = Some(3);
+    let refusal = attempt(&cluster, "dc1-server-4").await.expect("it is refused");
+
+    let (_, code) = refusal.split_once("lictor.dev/confirm=").expect("a command");
+    cluster.patch(RESOURCE, json!({ "metadata": { "annotations": { "lictor.dev/confirm": code } } }));
+
+    cluster.step().await;
+    assert_eq!(attempt(&cluster, "dc1-server-3").await.as_deref().map(uncompared), Some("dc1-server-3"));
+    cluster.step().await;
+    assert_eq!(attempt(&cluster, "dc1-server-4").await, None);
 }
 
 #[tokio::test]
