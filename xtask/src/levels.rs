@@ -58,15 +58,11 @@ pub(crate) const LEVELS: &[Level] = &[
         system::instructions,
     )
     .runs("instructions"),
+    Level::new(Timed, "ui", "the web UI: its build, its unit tests, and a real browser", system::ui).runs("compat"),
     Level::new(Waiting, "gossip", "interoperability with real Serf and Consul agents", system::gossip).runs("gossip"),
     Level::new(Waiting, "mesh", "`lictor dev`: two services, two sidecars, allow and deny", system::mesh).runs("mesh"),
-    Level::new(
-        Waiting,
-        "clients",
-        "unmodified clients, the web UI, and responses compared with Consul's",
-        system::clients,
-    )
-    .runs("compat"),
+    Level::new(Waiting, "clients", "unmodified clients, and responses compared with Consul's", system::clients)
+        .runs("compat"),
     Level::new(Waiting, "agents", "many real agents through a server outage; catalog convergence", system::agents)
         .runs("agents"),
     Level::new(Waiting, "fleet", "bytes and counts per sidecar at two sizes of a simulated fleet", system::fleet)

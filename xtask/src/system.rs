@@ -18,6 +18,8 @@ use crate::{install, lanes, released, schedule};
 pub(crate) const BINARIES: [&str; 3] = ["--bin=lictor", "--bin=sample", "--bin=lictor-bench"];
 /// The default of `--test-threads`.
 const TEST_THREADS: u16 = 3;
+/// Part of the names of the compatibility tests that make up the `ui` level. They fill the cores.
+const UI_TESTS: &str = "web_ui";
 
 /// The release artifacts under test.
 pub(crate) struct Release {
@@ -172,13 +174,26 @@ pub(crate) fn fleet(context: &Context) -> Result<Outcome> {
 pub(crate) fn clients(context: &Context) -> Result<Outcome> {
     install::debian(&["python3", "curl"], &["python3", "python3-venv", "python3-pip", "curl"])?;
     install::node()?;
-    install::debian(&["chromium"], &["chromium"])?;
     // Only root can change firewall rules, so other users have no use for these.
     if process::is_root() {
         install::debian(&["iptables", "ip"], &["iptables", "iproute2"])?;
     }
     install::go(&context.workspace)?;
-    libtest::run(&mut system_test_with_releases(context, "compat")?, test_threads(context)).map(Outcome::Tested)
+
+    let mut command = system_test_with_releases(context, "compat")?;
+    libtest::run(command.args(["--skip", UI_TESTS]), test_threads(context)).map(Outcome::Tested)
+}
+
+pub(crate) fn ui(context: &Context) -> Result<Outcome> {
+    install::node()?;
+    install::debian(&["chromium"], &["chromium"])?;
+
+    // libtest would add a second filter to that of `--only`, and not narrow it.
+    let mut names = libtest::list(&mut system_test(context, "compat")?)?;
+    names.retain(|name| name.contains(UI_TESTS));
+    ensure!(!names.is_empty(), "found no test");
+
+    serially(system_test(context, "compat")?.arg("--exact").args(names))
 }
 
 /// Like [`system_test`]. Under `--full` it includes the ignored tests, which need the binaries of earlier releases.
