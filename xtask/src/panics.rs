@@ -6,15 +6,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// The lines that are retained of one panic, with its location.
-const LINES_MAX: usize = 6;
+/// The lines that are retained from the start of one panic, with its location.
+const HEAD_LINES: usize = 4;
+/// The lines that are retained from its end, where a failed command's output has the cause.
+const TAIL_LINES: usize = 6;
+/// Stands for the lines between those.
+const ELLIPSIS: &str = "…";
 const LINE_CHARS_MAX: usize = 300;
 /// The panics that are retained of one stream. Some tests provoke theirs.
 const PANICS_MAX: usize = 64;
 /// How long stderr may stay open after the tests have exited. A process that they left behind would hold it forever.
 const EOF_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The first lines of each panic in one stream.
+/// The first and last lines of each panic in one stream.
 #[derive(Default)]
 pub(crate) struct Panics {
     messages: Vec<Vec<String>>,
@@ -42,9 +46,11 @@ impl Panics {
 
         if let Some(message) = self.messages.last_mut()
             && self.is_in_message
-            && message.len() < LINES_MAX
         {
             message.push(line.chars().take(LINE_CHARS_MAX).collect());
+            if message.len() > HEAD_LINES + 1 + TAIL_LINES {
+                message.splice(HEAD_LINES..HEAD_LINES + 2, [ELLIPSIS.to_owned()]);
+            }
         }
     }
 
@@ -98,14 +104,16 @@ mod tests {
     }
 
     #[test]
-    fn long_message_is_cut() {
+    fn long_message_is_cut_in_the_middle() {
         let mut panics = Panics::default();
         panics.push("thread 'soak' panicked at b.rs:2:2:");
-        for _ in 0..100 {
-            panics.push(&"é".repeat(1000));
+        panics.push(&"é".repeat(1000));
+        for number in 0..100 {
+            panics.push(&number.to_string());
         }
 
         let lines = panics.of_tests(&["soak".to_owned()]);
-        assert_eq!((lines.len(), lines[1].chars().count()), (LINES_MAX, LINE_CHARS_MAX));
+        assert_eq!(lines[1].chars().count(), LINE_CHARS_MAX);
+        assert_eq!(lines[2..], ["0", "1", "…", "94", "95", "96", "97", "98", "99"]);
     }
 }
