@@ -188,8 +188,11 @@ impl Harness {
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(&self.script);
+        // With scheduler autogroups, one session gets as much CPU as one of the cluster's daemons. In ours, kubectl would
+        // share that with all other tests of the run. The child leads no process group, so `setsid` keeps its PID.
+        let mut command = Command::new("setsid");
         command
+            .arg(&self.script)
             .args(arguments)
             .env("KUBE_RUN", &self.run)
             .env("KUBE_NODES", self.nodes.to_string())
@@ -207,7 +210,7 @@ impl Harness {
     fn try_run_on(&self, node: &str, limit: Duration, arguments: &[&str]) -> Outcome<CommandOutput> {
         let limit = self.left(limit);
         let seconds = format!("{:.1}", limit.as_secs_f32().max(0.1));
-        let mut argv = vec!["exec", "-n", node, "timeout", "-k", "1", &seconds];
+        let mut argv = vec!["exec", "-n", node, "timeout", "--verbose", "-k", "1", &seconds];
         argv.extend(arguments);
         wait(self.command(&argv), limit + MARGIN)
     }
