@@ -496,7 +496,7 @@ fn require(what: &str, output: CommandOutput) -> Outcome<String> {
 /// Runs a process until it exits or `limit` passes.
 fn wait(mut command: Command, limit: Duration) -> Outcome<CommandOutput> {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|error| format!("cannot run {:?}: {error}", command.get_program()))?;
+    let mut child = command.spawn().map_err(|error| format!("cannot run {command:?}: {error}"))?;
     let (out, err) = (collect(child.stdout.take()), collect(child.stderr.take()));
     let begun = Instant::now();
     let status = loop {
