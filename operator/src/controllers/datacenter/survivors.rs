@@ -1,14 +1,12 @@
 //! Checks that the server which a recovery keeps has the newest log of all that still run.
 //!
-//! A server that runs but reports no log may hold the only copy of an acknowledged write. Only a user may give that up.
-
-use std::collections::BTreeSet;
+//! A server that can run but reports no log may hold the only copy of an acknowledged write. Only a user may give that up.
 
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
-use super::{Pass, confirmation, fetch};
+use super::{Pass, confirmation, fetch, volumes};
 use crate::k8s::names::RPC_PORT;
 use crate::servers::Servers;
 
@@ -16,7 +14,7 @@ use crate::servers::Servers;
 enum Probe {
     Data(Survivor),
     Empty,
-    /// It runs or is restarting on a working node, but the request failed.
+    /// The request failed, but the server runs or may be about to.
     Silent,
     Down,
 }
@@ -95,9 +93,10 @@ fn check_no_quorum(chosen: &Survivor, survivors: &[Survivor]) -> Result<(), Stri
 
 /// Succeeds if a user has accepted that `chosen` is kept although the servers `uncompared` have reported no log.
 fn require_confirmation(pass: &Pass<'_>, chosen: &Survivor, uncompared: &[String]) -> Result<(), String> {
-    // A recovery replaces every pod, so its confirmation does not count for a later one.
-    let pods = BTreeSet::from_iter(pass.observed.pods.iter().map(ResourceExt::uid));
-    let subject = format!("{} {pods:?}", chosen.name);
+    // A recovery replaces the survivor's pod, so its confirmation does not count for a later one. The other pods are left
+    // out, because the StatefulSet replaces one in a loop if its kubelet rejects it.
+    let pod_uid = pass.observed.pod(&chosen.name).and_then(ResourceExt::uid);
+    let subject = format!("{} {pod_uid:?} {uncompared:?}", chosen.name);
 
     confirmation::require(pass.datacenter, "skip-comparison", &subject).map_err(|command| {
         format!(
@@ -112,10 +111,7 @@ fn require_confirmation(pass: &Pass<'_>, chosen: &Survivor, uncompared: &[String
 async fn probe(pass: &Pass<'_>, servers: &Servers, ordinal: i32) -> Probe {
     let name = pass.names.pod(ordinal);
     let Ok(peers) = servers.at(ordinal).get("/v1/status/peers").await else {
-        return match pass.observed.pod(&name) {
-            Some(pod) if is_alive(pass, pod).await => Probe::Silent,
-            _ => Probe::Down,
-        };
+        return if can_run_with_data(pass, ordinal).await { Probe::Silent } else { Probe::Down };
     };
 
     // A server with an empty volume knows no peers.
@@ -137,13 +133,24 @@ async fn probe(pass: &Pass<'_>, servers: &Servers, ordinal: i32) -> Probe {
     })
 }
 
-/// Whether the pod's server runs or is restarting. The pod of a failed node keeps its last status, so the node decides too.
-async fn is_alive(pass: &Pass<'_>, pod: &Pod) -> bool {
-    // A server whose volume cannot be mounted never starts.
-    if !has_started(pod) {
-        return false;
-    }
+/// Whether a server runs, or may be about to start on a volume that it has used before.
+///
+/// A volume that never mounts looks like one that is still attaching, so both count.
+async fn can_run_with_data(pass: &Pass<'_>, ordinal: i32) -> bool {
+    let has_volume = pass.observed.claim(&pass.names.claim(ordinal)).is_some_and(volumes::is_bound);
 
+    match pass.observed.pod(&pass.names.pod(ordinal)) {
+        // The StatefulSet replaces it.
+        None => has_volume,
+        Some(pod) if !has_volume && !has_started(pod) => false,
+        // The pod of a volume that was local to a lost node is unschedulable for good.
+        Some(pod) if pod.spec.as_ref().is_none_or(|spec| spec.node_name.is_none()) => !is_unschedulable(pod),
+        // The pod of a failed node keeps its last status.
+        Some(pod) => has_working_node(pass, pod).await,
+    }
+}
+
+async fn has_working_node(pass: &Pass<'_>, pod: &Pod) -> bool {
     match fetch::node(&pass.context.client, pod).await {
         Ok(node) => {
             let mut conditions = node.into_iter().filter_map(|node| node.status?.conditions).flatten();
@@ -161,6 +168,13 @@ fn has_started(pod: &Pod) -> bool {
         let mut states = container.state.iter().chain(&container.last_state);
         states.any(|state| state.running.is_some() || state.terminated.is_some())
     })
+}
+
+fn is_unschedulable(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+
+    conditions
+        .any(|condition| condition.type_ == "PodScheduled" && condition.reason.as_deref() == Some("Unschedulable"))
 }
 
 fn names<'a>(survivors: impl IntoIterator<Item = &'a Survivor>) -> String {

@@ -206,47 +206,113 @@ async fn voter_that_reports_no_log_does_not_count_as_older() {
     }
 }
 
-#[tokio::test]
-async fn server_that_does_not_respond_counts_as_gone_only_if_it_cannot_run() {
-    let running = json!({ "name": "server", "state": { "running": {} } });
-    let unmounted = json!({ "name": "server", "state": { "waiting": {} } });
-    let restarting =
-        json!({ "name": "server", "state": { "waiting": {} }, "lastState": { "terminated": { "exitCode": 137 } } });
+/// Whether a recovery gives up the server 3 without a second confirmation, if it does not respond after `change`.
+async fn counts_as_gone(change: impl FnOnce(&TestCluster)) -> bool {
+    let cluster = without_volumes(5, &[0, 1, 2]).await;
+    cluster.servers().silent.insert(3);
+    change(&cluster);
 
-    for (container, node_ready, expected) in [
-        (&running, Some("True"), Some("dc1-server-3")),
-        (&restarting, Some("True"), Some("dc1-server-3")),
-        (&unmounted, Some("True"), None),
-        (&running, Some("Unknown"), None),
-        (&running, None, None),
-    ] {
-        let cluster = without_volumes(5, &[0, 1, 2]).await;
-        cluster.servers().silent.insert(3);
-        cluster.patch(&pod(3), json!({ "status": { "containerStatuses": [container] } }));
-        if let Some(ready) = node_ready {
-            let status = json!({ "conditions": [{ "type": "Ready", "status": ready }] });
-            cluster.api.hold("/api/v1/nodes/n3", json!({ "metadata": { "name": "n3" }, "status": status }));
-        }
+    let refusal = attempt(&cluster, "dc1-server-4").await;
 
-        let refusal = attempt(&cluster, "dc1-server-4").await;
+    refusal.inspect(|refusal| assert_eq!(uncompared(refusal), "dc1-server-3")).is_none()
+}
 
-        assert_eq!(refusal.as_deref().map(uncompared), expected, "{container}, {node_ready:?}");
+/// Gives the server 3 this container, and a node with this status unless that is null.
+fn place(cluster: &TestCluster, container: &Value, node_status: &Value) {
+    cluster.patch(&pod(3), json!({ "status": { "containerStatuses": [container] } }));
+    if !node_status.is_null() {
+        cluster.api.hold("/api/v1/nodes/n3", json!({ "metadata": { "name": "n3" }, "status": node_status }));
     }
 }
 
 #[tokio::test]
-async fn comparison_is_skipped_only_for_the_survivor_that_a_user_has_confirmed() {
+async fn server_that_does_not_respond_counts_as_gone_only_if_it_cannot_run() {
+    let running = json!({ "name": "server", "state": { "running": {} } });
+    let starting = json!({ "name": "server", "state": { "waiting": {} } });
+    let restarting =
+        json!({ "name": "server", "state": { "waiting": {} }, "lastState": { "terminated": { "exitCode": 137 } } });
+
+    let node = |ready: &str| json!({ "conditions": [{ "type": "Ready", "status": ready }] });
+    let (deleted_node, unreadable_node) = (Value::Null, json!("no status"));
+
+    for (container, node_status, claim_phase, expected) in [
+        (&running, node("True"), "Bound", false),
+        (&running, node("True"), "Lost", false),
+        (&restarting, node("True"), "Bound", false),
+        (&starting, node("True"), "Bound", false),
+        (&running, unreadable_node, "Bound", false),
+        (&starting, node("True"), "Pending", true),
+        (&starting, node("True"), "Lost", true),
+        (&starting, node("Unknown"), "Bound", true),
+        (&running, node("Unknown"), "Bound", true),
+        (&running, deleted_node, "Bound", true),
+    ] {
+        let is_gone = counts_as_gone(|cluster| {
+            place(cluster, container, &node_status);
+            cluster.patch(&claim(3), json!({ "status": { "phase": claim_phase } }));
+        });
+
+        assert_eq!(is_gone.await, expected, "{container}, {node_status}, {claim_phase}");
+    }
+}
+
+#[tokio::test]
+async fn server_between_two_pods_counts_as_gone_only_without_its_volume() {
+    assert!(!counts_as_gone(|cluster| cluster.api.lose(&pod(3))).await);
+    assert!(counts_as_gone(|cluster| cluster.lose_volume(3)).await);
+}
+
+#[tokio::test]
+async fn server_without_a_node_counts_as_gone_only_if_the_scheduler_has_found_none() {
+    for (reason, expected) in [(None, false), (Some("SchedulingGated"), false), (Some("Unschedulable"), true)] {
+        let conditions = reason.map(|reason| [json!({ "type": "PodScheduled", "status": "False", "reason": reason })]);
+        let unscheduled = json!({ "spec": { "nodeName": null }, "status": { "conditions": conditions } });
+
+        assert_eq!(counts_as_gone(|cluster| cluster.patch(&pod(3), unscheduled)).await, expected, "{reason:?}");
+    }
+}
+
+/// A datacenter in which a user has accepted to keep the server 4 although the server 3 reports no log.
+async fn with_comparison_skipped() -> TestCluster {
     let cluster = without_volumes(5, &[0, 1, 2]).await;
     cluster.servers().without_token = Some(3);
     let refusal = attempt(&cluster, "dc1-server-4").await.expect("it is refused");
 
     let (_, code) = refusal.split_once("lictor.dev/confirm=").expect("a command");
     cluster.patch(RESOURCE, json!({ "metadata": { "annotations": { "lictor.dev/confirm": code } } }));
-
     cluster.step().await;
+    cluster
+}
+
+#[tokio::test]
+async fn comparison_is_skipped_only_for_the_survivor_that_a_user_has_confirmed() {
+    let cluster = with_comparison_skipped().await;
+
     assert_eq!(attempt(&cluster, "dc1-server-3").await.as_deref().map(uncompared), Some("dc1-server-3"));
     cluster.step().await;
     assert_eq!(attempt(&cluster, "dc1-server-4").await, None);
+}
+
+#[tokio::test]
+async fn comparison_is_skipped_only_for_the_servers_that_the_refusal_has_named() {
+    let cluster = with_comparison_skipped().await;
+    cluster.servers().silent.insert(2);
+    cluster.api.lose(&pod(2));
+
+    let refusal = attempt(&cluster, "dc1-server-4").await;
+
+    assert_eq!(refusal.as_deref().map(uncompared), Some("dc1-server-2, dc1-server-3"));
+}
+
+#[tokio::test]
+async fn comparison_is_skipped_until_the_pod_of_the_survivor_is_replaced() {
+    for (replaced, expected) in [(3, None), (4, Some("dc1-server-3"))] {
+        let cluster = with_comparison_skipped().await;
+        cluster.api.lose(&pod(replaced));
+        cluster.tick();
+
+        assert_eq!(attempt(&cluster, "dc1-server-4").await.as_deref().map(uncompared), expected, "{replaced}");
+    }
 }
 
 #[tokio::test]
