@@ -18,8 +18,9 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("tutorial", "the commands of the tutorial and the README's quickstart; a short phase for most features"),
     Suite::new("reports", "for generated policies, what Lictor reports agrees with real calls").uses(&[V0_5_0]),
     Suite::new("twin", "a generated workload does as well in the mesh as without it"),
-    Suite::new("short_adoption", "a Consul with one server and a node agent moves by the guide"),
-    Suite::new("api_server", "after faults of the API server, the operator publishes what a fresh one does"),
+    Suite::new("short_adoption", "a Consul with one server and a node agent moves by the guide").full_only(),
+    Suite::new("api_server", "after faults of the API server, the operator publishes what a fresh one does")
+        .full_only(),
     Suite::new("released_api_server", "the same seeds find the faults of release 0.6.0").full_only().uses(&[V0_6_0]),
     Suite::new("helm_3", "with Helm 3, the guides scale, upgrade and roll back to 0.6.0").full_only().uses(&[V0_6_0]),
     Suite::new("helm_4", "the same with Helm 4").full_only().uses(&[V0_6_0]),
