@@ -136,7 +136,7 @@ pub(crate) fn selection_passes(fixture: &Fixture) -> Outcome {
     let patch = |object: &str, spec: Value| {
         harness.kubectl(&["patch", object, "-n", SYSTEM, "--type=merge", "-p", &json!({"spec": spec}).to_string()])
     };
-    patch(&format!("consuldatacenter/{DATACENTER}"), json!({"inject": {"namespaceSelector": {}}}))?;
+    patch(&format!("consuldatacenter/{DATACENTER}"), json!({"inject": {"namespaces": NAMESPACES}}))?;
     patch(&format!("gatewayparameters/{CLASS}"), json!({"replicas": 1}))?;
     // This datacenter denies by default, so the backends stay outside the mesh.
     let tests = SELECTION.map(String::from).into();
