@@ -1,5 +1,5 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2027-01-04T15:29:53Z"
+date: "2027-01-10T03:55:46Z"
 gatewayAPIChannel: experimental
 gatewayAPIVersion: v1.6.1
 implementation:
@@ -8,7 +8,7 @@ implementation:
   organization: none
   project: lictor
   url: none
-  version: 0.6.0
+  version: 0.7.0
 kind: ConformanceReport
 mode: default
 profiles:
