@@ -1,7 +1,7 @@
 //! One simulation run: start servers and clients, inject faults, recover and check the results.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::clients::{Client, ClientContext};
 use crate::faults::{Bias, CALM, Nemesis, within};
 use crate::history::History;
 use crate::network::Network;
-use crate::servers::{Launch, SERVERS, Servers, Shape};
+use crate::servers::{Launch, SERVERS, ServerHandle, Servers, Shape};
 use crate::stopped_clock::StoppedClock;
 use crate::trace::Trace;
 use crate::watchers::Watcher;
@@ -93,8 +93,10 @@ pub(crate) struct Report {
     pub(crate) strangers: u64,
     /// How often the servers compared their states themselves.
     pub(crate) comparisons: u64,
-    /// The Raft ID of each server reported as diverging, with its index in this run.
-    pub(crate) differing: BTreeMap<String, Option<usize>>,
+    /// The servers against whose state hash a majority agreed.
+    pub(crate) outvoted: BTreeSet<Option<usize>>,
+    /// Each set of servers that a leader reported as diverging, also after a tie.
+    pub(crate) suspects: BTreeSet<BTreeSet<Option<usize>>>,
     pub(crate) simulated_seconds: u64,
     pub(crate) trace: u64,
     pub(crate) events: u64,
@@ -237,7 +239,8 @@ async fn simulate(plan: Plan) -> Report {
         member_changes: nemesis.member_changes.load(Ordering::Relaxed),
         strangers: nemesis.strangers.load(Ordering::Relaxed),
         comparisons: totals.last.values().sum(),
-        differing: totals.differing,
+        outvoted: totals.outvoted,
+        suspects: totals.suspects,
         simulated_seconds: begun.elapsed().as_secs(),
         trace,
         events,
@@ -328,13 +331,14 @@ async fn compare_states(servers: Servers, differing: Arc<Mutex<Option<String>>>)
 struct HashComparisons {
     /// Number of comparisons, by server and incarnation.
     last: BTreeMap<(usize, u64), u64>,
-    differing: BTreeMap<String, Option<usize>>,
+    outvoted: BTreeSet<Option<usize>>,
+    suspects: BTreeSet<BTreeSet<Option<usize>>>,
 }
 
 impl HashComparisons {
     fn violation(&self) -> Option<String> {
-        let (id, server) = self.differing.first_key_value()?;
-        Some(format!("the servers found that {server:?} ({id}) holds another state than most"))
+        let servers = self.suspects.first()?;
+        Some(format!("the servers found that {servers:?} holds another state than most"))
     }
 }
 
@@ -369,13 +373,20 @@ async fn sessions_end(servers: &Servers) -> Result<(), String> {
 
 /// Collects the results of the servers' own state hash comparisons.
 async fn collect_comparisons(servers: Servers, totals: Arc<Mutex<HashComparisons>>) {
+    let server_with = |id: &String| (0..=SERVERS).find(|server| servers.id(*server).as_ref() == Some(id));
+    // A server has no ID while it is down, so each ID is resolved once.
+    let mut resolved = BTreeMap::new();
+
     loop {
-        for (life, comparisons) in servers.comparisons() {
+        for ServerHandle { datacenter, life, .. } in servers.handles() {
+            let comparisons = datacenter.comparisons();
             let mut totals = totals.lock();
             totals.last.insert(life, comparisons.count);
-            for id in comparisons.differing.into_keys() {
-                let server = (0..=SERVERS).find(|server| servers.id(*server).as_ref() == Some(&id));
-                totals.differing.entry(id).or_insert(server);
+
+            let mut resolve = |id: String| *resolved.entry(id).or_insert_with_key(server_with);
+            totals.outvoted.extend(datacenter.outvoted_servers().into_iter().map(&mut resolve));
+            if !comparisons.differing.is_empty() {
+                totals.suspects.insert(comparisons.differing.into_keys().map(resolve).collect());
             }
         }
         sleep(COMPARE_INTERVAL).await;
@@ -445,7 +456,7 @@ pub(crate) async fn check_history(servers: &Servers, history: &History, violatio
     violations.extend(seen);
     violations.extend(crate::changes::check(servers, &operations).err());
     // Append a final read of every key, which must fit its history.
-    let keys: std::collections::BTreeSet<String> = operations.iter().map(|it| it.key.clone()).collect();
+    let keys: BTreeSet<String> = operations.iter().map(|it| it.key.clone()).collect();
     for key in keys.into_iter().filter(|key| !key.starts_with("unique/")) {
         let value = if key.starts_with(checks::PREFIX) {
             read(servers, checks::query_of(&key)).await.as_ref().map(checks::value_of)

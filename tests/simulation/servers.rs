@@ -13,7 +13,6 @@ use lictor_runtime::{Bug, Clock, PeerIdentity, Rng, SeededRng, Tasks};
 use lictor_server::core::{Core, CoreDeps, CoreSettings};
 use lictor_server::datacenter::{ServerDatacenter, ServerSettings};
 use lictor_server::leader::Founding;
-use lictor_server::leader::state_hash::Comparisons;
 use lictor_server::login::LoginMethods;
 use lictor_server::raft::{DataDirectory, Drive, LogOptions, Membership, Role, ServerId, Settings, Status};
 use lictor_server::state_hash::StateHashSettings;
@@ -359,6 +358,12 @@ impl Servers {
         })
     }
 
+    /// The running servers.
+    pub(crate) fn handles(&self) -> Vec<ServerHandle> {
+        let count = self.machines.lock().len();
+        (0..count).filter_map(|server| self.handle(server)).collect()
+    }
+
     pub(crate) fn is_running(&self, server: usize) -> bool {
         self.machines.lock()[server].running.is_some()
     }
@@ -424,14 +429,6 @@ impl Servers {
     pub(crate) fn cluster_id(&self, server: usize) -> Option<String> {
         let state = self.machines.lock()[server].running.as_ref()?.core.state();
         state.cluster().map(|cluster| cluster.cluster_id.clone())
-    }
-
-    /// The state hash comparisons of the running servers.
-    pub(crate) fn comparisons(&self) -> Vec<((usize, u64), Comparisons)> {
-        let machines = self.machines.lock();
-        let running =
-            machines.iter().enumerate().filter_map(|(server, it)| Some((server, it.life, it.running.as_ref()?)));
-        running.map(|(server, life, it)| ((server, life), it.core.datacenter.comparisons())).collect()
     }
 
     pub(crate) fn states(&self) -> Vec<Option<Arc<Store>>> {

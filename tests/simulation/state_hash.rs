@@ -1,7 +1,14 @@
 //! Servers compare state hashes at run time; a diverging server is identified and marked unhealthy.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
 use crate::faults::Bias;
-use crate::run::{Plan, run};
+use crate::read_your_writes::{TestCluster, put};
+use crate::run::{Plan, on_simulated_time, run};
+use crate::servers::{Loss, SERVERS, Shape};
 
 /// Number of seeds with one diverging server.
 const SEEDS: u64 = 6;
@@ -18,7 +25,34 @@ fn servers_identify_the_diverging_server() {
         plan.shape.snapshot_entries = 1_000_000;
         plan.bias = Bias::Leaders;
         let report = run(plan);
-        let named: Vec<_> = report.differing.values().collect();
-        assert_eq!(named, [&Some(faulty)], "seed {seed}: {:?}", report.violations);
+
+        assert_eq!(report.outvoted, BTreeSet::from([Some(faulty)]), "seed {seed}: {:?}", report.violations);
+        // A tie also lists a healthy server.
+        for suspects in report.suspects {
+            assert!(suspects.contains(&Some(faulty)), "seed {seed}: {suspects:?}");
+        }
     }
+}
+
+#[test]
+fn tie_blames_no_server_until_the_third_returns() {
+    on_simulated_time(1, async {
+        let faulty = 1;
+        let cluster = TestCluster::of(1, Shape { faulty: Some(faulty), ..Plan::of(1).shape }).await;
+        let servers = &cluster.servers;
+        let leader = servers.handle(cluster.leader).expect("a leader").datacenter;
+        let absent = (0..SERVERS).find(|server| ![faulty, cluster.leader].contains(server)).expect("a third server");
+        // Several comparisons, and too short for the absent server to fail, which would be a write.
+        let comparisons = Duration::from_secs(6);
+
+        servers.kill(absent, Loss::None, false);
+        put(leader.as_ref(), "1").await;
+        sleep(comparisons).await;
+        assert_eq!((leader.comparisons().differing.len(), leader.outvoted_servers()), (2, BTreeSet::new()));
+
+        servers.start(absent).await.expect("it starts");
+        sleep(comparisons).await;
+        let outvoted = BTreeSet::from([servers.id(faulty).expect("an ID")]);
+        assert_eq!((leader.comparisons().differing.len(), leader.outvoted_servers()), (1, outvoted));
+    });
 }

@@ -1,6 +1,7 @@
 //! Compares the servers' state hashes every thousand log entries, and at least once a minute if anything has changed.
 //!
 //! A server that differs from the majority is logged as an error and counts as unhealthy until it matches again.
+//! If no hash has a majority, all responding servers count as unhealthy, and the log names none as the faulty one.
 //! Hashing costs as much as serializing the state, so it is limited to 1% of the time: the pause after a comparison is
 //! at least 100 times the hash's duration.
 
@@ -34,9 +35,15 @@ pub(crate) struct StateHashTable(Mutex<ComparisonLog>);
 
 #[derive(Default)]
 struct ComparisonLog {
-    differing: BTreeMap<ServerId, Index>,
+    differing: BTreeMap<ServerId, Divergence>,
     comparisons: u64,
     logged: Option<(BTreeSet<ServerId>, Instant)>,
+}
+
+struct Divergence {
+    index: Index,
+    /// False after a tie, in which the server's state may be the correct one.
+    is_outvoted: bool,
 }
 
 impl StateHashTable {
@@ -49,7 +56,7 @@ impl StateHashTable {
 
     /// The index at which this server differed, unless it was found equal since.
     pub(crate) fn differs_at(&self, server: ServerId) -> Option<Index> {
-        self.0.lock().differing.get(&server).copied()
+        self.0.lock().differing.get(&server).map(|divergence| divergence.index)
     }
 
     /// How many servers differ.
@@ -57,15 +64,22 @@ impl StateHashTable {
         self.0.lock().differing.len()
     }
 
+    fn has_tie(&self) -> bool {
+        self.0.lock().differing.values().any(|divergence| !divergence.is_outvoted)
+    }
+
     /// Records a comparison. Servers that did not respond keep their status, and removed servers are dropped. Returns
     /// the divergent servers to log.
     fn note(&self, index: Index, hashes: &BTreeMap<ServerId, u32>, members: &BTreeSet<ServerId>) -> BTreeSet<ServerId> {
         let now = Instant::now();
         let wrong = differing(hashes);
+        let is_outvoted = majority(hashes).is_some();
+
         let mut log = self.0.lock();
         log.comparisons += 1;
         log.differing.retain(|id, _| members.contains(id) && !hashes.contains_key(id));
-        log.differing.extend(wrong.iter().map(|id| (*id, index)));
+        log.differing.extend(wrong.iter().map(|id| (*id, Divergence { index, is_outvoted })));
+
         let is_logged = log.logged.as_ref().is_some_and(|(logged, at)| *logged == wrong && at.elapsed() < LOG_INTERVAL);
         if is_logged {
             return BTreeSet::new();
@@ -75,13 +89,19 @@ impl StateHashTable {
     }
 }
 
-/// The servers that differ from the majority. Without a majority hash, all count as divergent.
-fn differing(hashes: &BTreeMap<ServerId, u32>) -> BTreeSet<ServerId> {
+/// The hash of more than half of the responding servers.
+fn majority(hashes: &BTreeMap<ServerId, u32>) -> Option<u32> {
     let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
     for hash in hashes.values() {
         *counts.entry(*hash).or_default() += 1;
     }
-    let right = counts.iter().find(|(_, count)| **count * 2 > hashes.len()).map(|(hash, _)| *hash);
+
+    counts.iter().find(|(_, count)| **count * 2 > hashes.len()).map(|(hash, _)| *hash)
+}
+
+/// The servers that differ from the majority. Without a majority hash, all count as divergent.
+fn differing(hashes: &BTreeMap<ServerId, u32>) -> BTreeSet<ServerId> {
+    let right = majority(hashes);
     hashes.iter().filter(|(_, hash)| Some(**hash) != right).map(|(id, _)| *id).collect()
 }
 
@@ -94,10 +114,11 @@ pub(crate) async fn compare(datacenter: &ServerDatacenter) {
     let mut compared = Index(0);
     loop {
         tokio::time::sleep(LOOK_INTERVAL.min(settings.interval / 2)).await;
-        let has_changed = datacenter.published.load().index() != compared;
+        // A server that returns can decide a tie, and no write may follow its return.
+        let is_pending = datacenter.published.load().index() != compared || datacenter.state_hashes.has_tie();
         let is_due = begun.elapsed() >= settings.interval
             || datacenter.consensus.applied().saturating_sub(entries) >= settings.entries;
-        if !has_changed || !is_due || begun.elapsed() < delay {
+        if !is_pending || !is_due || begun.elapsed() < delay {
             continue;
         }
         begun = Instant::now();
@@ -140,24 +161,41 @@ async fn compare_once(datacenter: &ServerDatacenter) -> Result<Index, ApiError> 
     let mut hashes: BTreeMap<ServerId, u32> = join_all(others).await.into_iter().flatten().collect();
     hashes.insert(own_id, own);
     datacenter.server_metrics.states_compared.increment();
-    let ids = members.iter().map(|it| it.id).collect();
-    for wrong in datacenter.state_hashes.note(index, &hashes, &ids) {
+
+    let ids = members.iter().map(|member| member.id).collect();
+    let unlogged = datacenter.state_hashes.note(index, &hashes, &ids);
+    for _ in &unlogged {
         datacenter.server_metrics.states_differed.increment();
-        let hash = hashes[&wrong];
-        // Contrast with the leader if possible, because this is the leader's log.
-        let differs = |id: &ServerId| hashes[id] != hash;
-        let other = Some(own_id).filter(differs).or_else(|| hashes.keys().copied().find(differs));
-        let Some(other) = other else { continue };
-        tracing::error!(
-            index = index.0,
-            server = name_of(wrong),
-            other = name_of(other),
-            "the states of two servers differ at the same log index: {} has {hash:08x}, {} has {:08x}. Stop the one \
-             that differs from the majority, empty its data directory and restart it",
-            name_of(wrong),
-            name_of(other),
-            hashes[&other]
-        );
+    }
+
+    match majority(&hashes) {
+        Some(right) => {
+            // Contrast with the leader if possible, because this is the leader's log.
+            let agrees = |id: &ServerId| hashes[id] == right;
+            let other = Some(own_id).filter(agrees).or_else(|| hashes.keys().copied().find(agrees));
+            let other = other.map_or("unknown", name_of);
+
+            for wrong in unlogged {
+                let (server, hash) = (name_of(wrong), hashes[&wrong]);
+                tracing::error!(
+                    index = index.0,
+                    server,
+                    other,
+                    "the states of two servers differ at the same log index: {server} has {hash:08x}, {other} and the \
+                     majority have {right:08x}. Stop {server}, empty its data directory and restart it"
+                );
+            }
+        }
+        None if unlogged.is_empty() => {}
+        None => {
+            let listed: Vec<_> = hashes.iter().map(|(id, hash)| format!("{} has {hash:08x}", name_of(*id))).collect();
+            tracing::error!(
+                index = index.0,
+                "the states of the servers differ at the same log index, and no majority agrees: {}. Empty no data \
+                 directory yet. Start the servers that are down, so that the next comparison names the faulty one",
+                listed.join(", ")
+            );
+        }
     }
     Ok(index)
 }
@@ -186,8 +224,15 @@ impl ServerDatacenter {
     /// The results of the comparisons that this server ran as leader.
     pub fn comparisons(&self) -> Comparisons {
         let log = self.state_hashes.0.lock();
-        let differing = log.differing.iter().map(|(id, index)| (id.to_string(), *index)).collect();
+        let differing = log.differing.iter().map(|(id, divergence)| (id.to_string(), divergence.index)).collect();
         Comparisons { count: log.comparisons, differing }
+    }
+
+    /// The raft ids of those differing servers against which a majority agreed.
+    #[doc(hidden)]
+    pub fn outvoted_servers(&self) -> BTreeSet<String> {
+        let log = self.state_hashes.0.lock();
+        log.differing.iter().filter(|(_, divergence)| divergence.is_outvoted).map(|(id, _)| id.to_string()).collect()
     }
 }
 
