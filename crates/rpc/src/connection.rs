@@ -55,6 +55,10 @@ pub const REQUEST_BYTES_MAX: usize = 16 * 1024 * 1024;
 const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Maximum concurrent calls per connection. Most of them are blocking queries.
 pub const CONCURRENT_CALLS_MAX: u32 = 4096;
+/// The least flow-control window of a connection. h2 charges each unread frame up to 256 bytes, and closes the
+/// connection when the charges exceed half of the window. This one has room for two frames of every call. hyper's
+/// adaptive window starts at 64 KiB, which about 130 simultaneous requests or responses exceed.
+const CONNECTION_WINDOW: u32 = 4 * 256 * CONCURRENT_CALLS_MAX;
 /// Interval and timeout of the server's pings. They are longer: nothing waits on a dead client, and dropping a slow one
 /// costs a new handshake.
 const CALLER_PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -74,8 +78,8 @@ pub(crate) struct Timeouts {
     /// Idle time before an HTTP/2 ping. Heartbeats are more frequent, so a server that responds to them is never pinged.
     ping_interval: Duration,
     ping: Duration,
-    /// The flow-control window of a call. An adaptive one sends pings, which double the packets of an idle agent.
-    fixed_window: Option<u32>,
+    /// The flow-control window of a response.
+    call_window: u32,
 }
 
 impl Timeouts {
@@ -84,14 +88,15 @@ impl Timeouts {
         dial: Duration::from_secs(5),
         ping_interval: Duration::from_secs(6),
         ping: Duration::from_secs(3),
-        fixed_window: None,
+        // A long list may come from a distant datacenter.
+        call_window: 16 * 1024 * 1024,
     };
     /// For an agent with heartbeats. Thousands that hung up on a slow server would only give it more handshakes.
     pub(crate) const LONG: Self = Self {
         dial: Duration::from_secs(20),
         ping_interval: Duration::from_secs(10),
         ping: Duration::from_secs(20),
-        fixed_window: Some(512 * 1024),
+        call_window: 512 * 1024,
     };
 }
 
@@ -198,8 +203,9 @@ impl RpcConnection {
             .http2_keep_alive_interval(timeouts.ping_interval)
             .keep_alive_timeout(timeouts.ping)
             .keep_alive_while_idle(true)
-            .initial_stream_window_size(timeouts.fixed_window)
-            .http2_adaptive_window(timeouts.fixed_window.is_none());
+            .initial_stream_window_size(timeouts.call_window)
+            // A response that is not read leaves room for the others.
+            .initial_connection_window_size(CONNECTION_WINDOW + timeouts.call_window);
         let shared: Arc<str> = address.into();
         let (transport, target) = (Arc::clone(transport), Arc::clone(&shared));
         let connector = tower::service_fn(move |_: http::Uri| {
@@ -396,7 +402,6 @@ pub async fn serve_connection<H: Handler>(
 ) {
     let (source, draining) = (Source::default(), Tasks::new());
     let is_draining = draining.clone();
-    let is_agent = matches!(peer, PeerIdentity::Client { .. });
     let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let (handler, peer, source) = (Arc::clone(&handler), peer.clone(), source.clone());
         let draining = [wire::METHOD, heartbeats::METHOD].contains(&request.uri().path()).then(|| is_draining.clone());
@@ -415,8 +420,7 @@ pub async fn serve_connection<H: Handler>(
         .timer(TokioTimer::new())
         .keep_alive_interval(CALLER_PING_INTERVAL)
         .keep_alive_timeout(CALLER_PING_LIMIT)
-        // See `Timeouts::fixed_window`.
-        .adaptive_window(!is_agent)
+        .initial_connection_window_size(CONNECTION_WINDOW)
         // The Date header is unused and would make runs nondeterministic.
         .auto_date_header(false)
         .max_concurrent_streams(CONCURRENT_CALLS_MAX)

@@ -1,9 +1,11 @@
 //! Tests the RPC client against the server over in-memory streams.
 
+use futures_util::future::join_all;
 use lictor_types::command::KvCommand;
 use lictor_types::rpc::{Operation, Report, RequestBody, WriteRequest};
 use lictor_types::{Command, Credential, KvVerb};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::Barrier;
 use tracing::{Dispatch, Level};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::Targets;
@@ -170,4 +172,35 @@ async fn requests_that_time_out_during_a_pause_leave_their_connection_open() {
     let mut received = Vec::new();
     let closed = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut received)).await;
     assert!(closed.is_err(), "{}", received.escape_ascii());
+}
+
+/// A commit completes many forwarded writes at once, and one change wakes many blocking queries.
+#[tokio::test(start_paused = true)]
+async fn burst_of_small_calls_and_responses_leaves_the_connection_open() {
+    const CALLS: usize = CONCURRENT_CALLS_MAX as usize;
+
+    /// Responds once all calls have arrived.
+    struct Together(Barrier);
+
+    impl Handler for Together {
+        fn handle(&self, _: PeerIdentity, _: Request) -> Boxed<'_, Response> {
+            Box::pin(async {
+                self.0.wait().await;
+                Response::Report(Report::Done)
+            })
+        }
+    }
+
+    let agent = PeerIdentity::Client { node: "n1".into() };
+    for (peer, timeouts) in [(PeerIdentity::Server, Timeouts::SHORT), (agent, Timeouts::LONG)] {
+        let (network, tasks) = (Network::default(), Tasks::new());
+        network.serve("server:1", peer.clone(), Arc::new(Together(Barrier::new(CALLS))), &tasks);
+        let connection =
+            RpcConnection::connect_with(&network.transport(), "server:1", &tasks, timeouts, None).await.unwrap();
+
+        let calls = (0..CALLS).map(|_| connection.call(operation(Operation::Status), Duration::from_secs(5)));
+        for response in join_all(calls).await {
+            assert_eq!(response, Ok(Response::Report(Report::Done)), "{peer:?}");
+        }
+    }
 }
