@@ -113,8 +113,8 @@ impl ServerDatacenter {
             tracing::error!(
                 index = request.index.0,
                 leader = request.leader,
-                "the state of this server differs from the leader's: {own:08x} here, {:08x} there. The leader's log \
-                 names the server that differs from the majority: stop it, empty its data directory and restart it",
+                "the state of this server differs from the leader's: {own:08x} here, {:08x} there. Either can be \
+                 the faulty one: empty no data directory unless the leader's log says so",
                 request.hash
             );
         }

@@ -191,9 +191,12 @@ async fn compare_once(datacenter: &ServerDatacenter) -> Result<Index, ApiError> 
             let listed: Vec<_> = hashes.iter().map(|(id, hash)| format!("{} has {hash:08x}", name_of(*id))).collect();
             tracing::error!(
                 index = index.0,
-                "the states of the servers differ at the same log index, and no majority agrees: {}. Empty no data \
-                 directory yet. Start the servers that are down, so that the next comparison names the faulty one",
-                listed.join(", ")
+                "the states of the servers differ at the same log index, and no majority agrees: {}. {} of {} servers \
+                 responded. Copy their data directories and empty none yet: a server that is missing here can decide \
+                 the next comparison",
+                listed.join(", "),
+                hashes.len(),
+                members.len()
             );
         }
     }
