@@ -203,6 +203,8 @@ impl RpcConnection {
             .http2_keep_alive_interval(timeouts.ping_interval)
             .keep_alive_timeout(timeouts.ping)
             .keep_alive_while_idle(true)
+            // h2 counts each frame of a late response as an error, and would close the connection after 1,024 in total.
+            .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(timeouts.call_window)
             // A response that is not read leaves room for the others.
             .initial_connection_window_size(CONNECTION_WINDOW + timeouts.call_window);

@@ -204,3 +204,44 @@ async fn burst_of_small_calls_and_responses_leaves_the_connection_open() {
         }
     }
 }
+
+/// Responses that are in transit when their calls time out arrive for streams that the client has closed.
+#[tokio::test(start_paused = true)]
+async fn late_responses_leave_the_connection_open() {
+    const DELAY: Duration = Duration::from_secs(2);
+
+    let (network, tasks) = (Network::default(), Tasks::new());
+    let owner = tasks.clone();
+    let listener = move |client| {
+        let (near, far) = tokio::io::duplex(1 << 20);
+        let served_by = owner.clone();
+        owner.spawn(async move {
+            serve_connection(Box::new(far), PeerIdentity::Server, None, Arc::new(Echo), &served_by).await;
+        });
+
+        let (mut requests, mut to_client) = tokio::io::split(client);
+        let (mut responses, mut to_server) = tokio::io::split(near);
+        owner.spawn(async move { drop(tokio::io::copy(&mut requests, &mut to_server).await) });
+        owner.spawn(async move {
+            let mut delayed = vec![0; 1 << 20];
+            while let Ok(length @ 1..) = responses.read(&mut delayed).await {
+                tokio::time::sleep(DELAY).await;
+                if to_client.write_all(&delayed[..length]).await.is_err() {
+                    return;
+                }
+            }
+        });
+    };
+    network.listen("server:1", Arc::new(listener));
+    let connection =
+        RpcConnection::connect_with(&network.transport(), "server:1", &tasks, Timeouts::LONG, None).await.unwrap();
+    let call = |limit| connection.call(operation(Operation::Status), limit);
+    assert_eq!(call(5 * DELAY).await, Ok(Response::Report(Report::Done)));
+
+    let (late, waiting) = tokio::join!(join_all((0..2_000).map(|_| call(DELAY / 2))), async {
+        tokio::time::sleep(DELAY / 4).await;
+        call(5 * DELAY).await
+    });
+    assert!(late.iter().all(|response| matches!(response, Err(RpcError::Deadline { .. }))));
+    assert_eq!(waiting, Ok(Response::Report(Report::Done)));
+}
