@@ -154,10 +154,10 @@ pub(super) fn is_job(pod: &Pod) -> bool {
     pod.owner_references().iter().any(|owner| owner.kind == "Job")
 }
 
-/// Whether callers cannot expect a replacement while the pod terminates. A StatefulSet starts none, and a DaemonSet only
-/// in a rollout that has made it ready before. A Job's pods are no replicas of each other.
+/// Whether callers cannot expect a replacement while the pod terminates. A StatefulSet starts none, and a Job's pods are
+/// no replicas of each other. A DaemonSet with `maxSurge` starts one at once, and its pod does not show that setting.
 fn is_replaced_after_exit(pod: &Pod) -> bool {
-    pod.owner_references().iter().any(|owner| matches!(owner.kind.as_str(), "StatefulSet" | "DaemonSet" | "Job"))
+    pod.owner_references().iter().any(|owner| matches!(owner.kind.as_str(), "StatefulSet" | "Job"))
 }
 
 /// A configuration with what the sidecar registers about its services and upstreams.

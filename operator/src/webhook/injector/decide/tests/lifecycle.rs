@@ -58,7 +58,7 @@ fn container_without_pre_stop_waits_for_the_drain() {
 
 #[test]
 fn sidecar_learns_whether_a_replacement_can_start_beside_it() {
-    for (kind, expected) in [("StatefulSet", json!(true)), ("DaemonSet", json!(true)), ("ReplicaSet", Value::Null)] {
+    for (kind, expected) in [("StatefulSet", json!(true)), ("DaemonSet", Value::Null), ("ReplicaSet", Value::Null)] {
         let owner = json!({ "apiVersion": "apps/v1", "kind": kind, "name": "web", "uid": "u" });
         let admitted = Case::new().pod(json!({ "metadata": { "ownerReferences": [owner] } })).admit();
 
