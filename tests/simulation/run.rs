@@ -456,7 +456,7 @@ pub(crate) async fn check_history(servers: &Servers, history: &History, violatio
     violations.extend(seen);
     violations.extend(crate::changes::check(servers, &operations).err());
     // Append a final read of every key, which must fit its history.
-    let keys: BTreeSet<String> = operations.iter().map(|it| it.key.clone()).collect();
+    let keys: BTreeSet<String> = operations.iter().map(|operation| operation.key.clone()).collect();
     for key in keys.into_iter().filter(|key| !key.starts_with("unique/")) {
         let value = if key.starts_with(checks::PREFIX) {
             read(servers, checks::query_of(&key)).await.as_ref().map(checks::value_of)
