@@ -14,6 +14,7 @@ mod readiness;
 mod register;
 mod restart;
 pub(crate) mod settings;
+mod shutdown_switches;
 pub(crate) mod startup;
 mod telemetry;
 mod ttl_checks;

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 pub(crate) use lictor_proxy::testing::{LIMIT, certificate, instance, intention, mesh_ca, spiffe_id, trust_domain};
 
 /// The discovery chain of a service that no config entry routes.
-fn default_chain(service: &str, datacenter: &str, protocol: &str) -> CompiledChain {
+pub(crate) fn default_chain(service: &str, datacenter: &str, protocol: &str) -> CompiledChain {
     let mut chain = lictor_agent_core::proxy::testing::chain();
     let (id, (_, any)) = (service.to_owned(), chain.targets.pop_first().unwrap());
     let target = ChainTarget {

@@ -564,6 +564,7 @@ fn twin() {
         phase("chart", 120, twin::chart),
         phase("start", 400, twin::start),
         phase("helm-wait", 300, gitops::helm_waits_for_a_datacenter_that_says_why_it_cannot_start).full_only(),
+        phase("last-pod", 150, twin::last_pod::gets_calls_until_it_exits),
         phase("seeds", 10_800, twin::mesh_does_as_well),
         phase("sockets-start", 300, sockets::start),
         phase("sockets", 3600, sockets::both_ends_observe_the_same),

@@ -6,6 +6,7 @@
 //! ```
 
 mod events;
+pub(crate) mod last_pod;
 pub(crate) mod neighbours;
 mod scenario;
 mod side;

@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn terminating_pod_gets_the_check_before_its_application_stops_unless_it_is_the_last() {
+    async fn terminating_pod_gets_the_check_before_its_application_stops_unless_it_is_the_last_and_ready() {
         let (api, caches, sent) = (FakeApi::default(), Caches::default(), Arc::new(std::sync::Mutex::new(Vec::new())));
         caches.datacenters.seed("consul", "dc1", Some(datacenter(&api, "dc1")));
         let leaving = |name: &str| Some(CachedPod { is_terminating: true, ..pod(name, "sidecar", "True", 20) });
@@ -316,6 +316,11 @@ mod tests {
         caches.pods.seed("apps", "last", leaving("last"));
         run_for(Duration::from_secs(30), &mut running).await;
         assert_eq!(*sent.lock().unwrap(), ["first.apps"]);
+
+        let failing_exec_probe = CachedPod { is_terminating: true, ..pod("last", "operator", "False", 30) };
+        caches.pods.seed("apps", "last", Some(failing_exec_probe));
+        run_for(Duration::from_secs(1), &mut running).await;
+        assert_eq!(*sent.lock().unwrap(), ["first.apps", "last.apps"]);
     }
 
     #[test]

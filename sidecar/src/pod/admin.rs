@@ -18,6 +18,7 @@ mod tap;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hyper::body::Incoming;
@@ -237,9 +238,11 @@ impl Health {
 
     fn ready(&self) -> Result<(), String> {
         self.started()?;
+
         // A Service without a ready pod uses the terminating ones whose probes pass, as during a long `preStop` hook.
         let config = &self.pod.config;
-        let follows_application = self.gateway.is_none() && config.readiness.is_some() && !config.holds_application;
+        let has_left = config.holds_application && self.pod.is_withdrawing.load(Ordering::Relaxed);
+        let follows_application = self.gateway.is_none() && config.readiness.is_some() && !has_left;
         let is_ready_while_leaving = follows_application && !self.pod.restart.is_under_way();
         if self.drain.phase() >= if is_ready_while_leaving { Phase::Refusing } else { Phase::Leaving } {
             return Err("leaving".into());
@@ -299,7 +302,8 @@ mod tests {
                 listening: crate::pod::port_health::ListeningPorts::new(here.into()),
                 egress: Arc::default(),
                 hold_limit: LIMIT,
-                full_waits: crate::pod::callers::FullWaits::default(),
+                shutdown_switches: Arc::default(),
+                is_withdrawing: Arc::default(),
                 restart: Arc::default(),
                 workers: lictor_proxy::Workers::default(),
             }),

@@ -1,13 +1,9 @@
 //! Observes a terminating pod's callers, so that its shutdown waits only for those that exist.
 
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_proxy::telemetry::DirectionMetrics;
-use lictor_proxy_config::Settings;
-use lictor_types::json::Opaque;
 use tokio::time::{Instant, sleep};
 
 /// Interval at which a serving sidecar notes its received bytes. A call stays recent for one to two intervals.
@@ -16,26 +12,6 @@ const RECENT_INTERVAL: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_millis(300);
 /// Interval at which a shutdown examines the counters, so that requests pay for no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The key of [`FullWaits`] in the `Config` of `proxy-defaults`.
-const FULL_SHUTDOWN_WAITS: &str = "full_shutdown_waits";
-
-/// The switch with which a shutdown waits for a successor, for callers and for idle connections without a sign of them.
-#[derive(Clone, Default)]
-pub(crate) struct FullWaits(Arc<AtomicBool>);
-
-impl FullWaits {
-    pub(crate) fn configure(&self, config: &Opaque) {
-        let settings = Settings::of(config);
-        let is_on = settings.truth(FULL_SHUTDOWN_WAITS) || settings.text(FULL_SHUTDOWN_WAITS) == "true";
-
-        self.0.store(is_on, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_on(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 /// Waits for `terminating`, and returns whether the pod had a call shortly before.
 pub(crate) async fn had_recent_call(inbound: &DirectionMetrics, terminating: impl Future<Output = ()>) -> bool {

@@ -2,17 +2,24 @@
 //!
 //! A Deployment deletes the old pod as soon as the kubelet reports the new one Ready, which can be a check interval
 //! before the catalog does. Without this wait, a service with one replica would have no instance in between.
+//!
+//! If no successor comes, a service's last instance stays registered while its application shuts down, because
+//! kube-proxy too uses a terminating pod when the Service has no other.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_types::discovery_chain::{ChainAnswer, ChainQuery, ChainStep};
 use lictor_types::query::ServiceQuery;
-use lictor_types::{Answer, CheckServiceNode, CheckStatus, NodeName, Query, ServiceName};
+use lictor_types::{Answer, CheckServiceNode, CheckStatus, NodeName, Query, QueryOptions, ServiceName};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 /// The longest wait.
 pub(crate) const HANDOVER_LIMIT: Duration = Duration::from_secs(3);
+/// Timeout for reading a service's discovery chain.
+const CHAIN_LIMIT: Duration = Duration::from_millis(500);
 
 /// Which successors are worth the wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,31 +30,29 @@ pub(crate) enum Awaited {
     StartedSuccessor,
 }
 
-/// The instance of a terminating pod.
-pub(crate) struct Leaving<'a> {
-    pub(crate) node: &'a NodeName,
-    /// Whether the application serves until the drain ends.
-    pub(crate) is_held: bool,
+/// Follows the instances of one service of a terminating pod.
+pub(crate) struct Handover<'a> {
+    watcher: &'a QueryWatcher,
+    service: &'a ServiceName,
+    /// Whether the pod was the only healthy instance in the servers' latest response. `None` before the first.
+    is_only_instance: Mutex<Option<bool>>,
 }
 
-impl Leaving<'_> {
-    /// Returns true once `service` has a successor, and false once there is none to wait for. Sets `has_response` when
-    /// the servers have listed the instances.
-    pub(crate) async fn wait(
-        &self,
-        watcher: &QueryWatcher,
-        service: &ServiceName,
-        awaited: Awaited,
-        has_response: &AtomicBool,
-    ) -> bool {
-        let query = ServiceQuery { connect: true, ..ServiceQuery::all(service.clone()) };
+impl<'a> Handover<'a> {
+    pub(crate) fn new(watcher: &'a QueryWatcher, service: &'a ServiceName) -> Self {
+        Self { watcher, service, is_only_instance: Mutex::new(None) }
+    }
+
+    /// Returns true once the service has a successor, and false once there is none to wait for.
+    pub(crate) async fn wait(&self, leaving: Leaving<'_>, awaited: Awaited) -> bool {
+        let query = ServiceQuery { connect: true, ..ServiceQuery::all(self.service.clone()) };
         let (verdicts, mut first_verdict) = mpsc::channel(1);
 
-        let following = watcher.follow_endpoints("successors", Query::HealthService(query), |read| {
-            has_response.store(true, Ordering::Relaxed);
-            if let Answer::CheckServiceNodes(instances) = &read.answer
-                && let Some(has_successor) = self.verdict(instances, awaited)
-            {
+        let following = self.watcher.follow_endpoints("successors", Query::HealthService(query), |read| {
+            let Answer::CheckServiceNodes(instances) = &read.answer else { return };
+            *self.is_only_instance.lock() = Some(leaving.is_only_instance(instances));
+
+            if let Some(has_successor) = leaving.verdict(instances, awaited) {
                 // A full channel has its verdict already.
                 let _ = verdicts.try_send(has_successor);
             }
@@ -56,6 +61,48 @@ impl Leaving<'_> {
             () = following => true,
             verdict = first_verdict.recv() => verdict.unwrap_or(true),
         }
+    }
+
+    /// Whether the servers have listed the instances during a wait.
+    pub(crate) fn has_response(&self) -> bool {
+        self.is_only_instance.lock().is_some()
+    }
+
+    /// Whether callers have neither another instance nor a failover target. False if the servers do not confirm that.
+    pub(crate) async fn has_no_alternative(&self, datacenter: &str) -> bool {
+        if *self.is_only_instance.lock() != Some(true) {
+            return false;
+        }
+
+        let query = Query::DiscoveryChain(ChainQuery {
+            service: self.service.clone(),
+            datacenter: datacenter.to_owned(),
+            protocol: String::new(),
+            connect_timeout_nanos: 0,
+            mesh_gateway: String::new(),
+        });
+        let token = self.watcher.token();
+        let reading = self.watcher.datacenter.read(&token, query, QueryOptions::default());
+        let Ok(Ok(read)) = timeout(CHAIN_LIMIT, reading).await else { return false };
+        let Answer::DiscoveryChain(Some(ChainAnswer::Compiled(chain))) = &read.answer else { return false };
+
+        let fails_over =
+            |step: &ChainStep| matches!(step, ChainStep::Resolver(resolver) if !resolver.failover.is_empty());
+        !chain.nodes.values().any(|node| fails_over(&node.step))
+    }
+}
+
+/// The instance of a terminating pod.
+#[derive(Clone, Copy)]
+pub(crate) struct Leaving<'a> {
+    pub(crate) node: &'a NodeName,
+    /// Whether the application serves until the drain ends.
+    pub(crate) is_held: bool,
+}
+
+impl Leaving<'_> {
+    fn is_only_instance(&self, instances: &[CheckServiceNode]) -> bool {
+        instances.iter().filter(|instance| is_healthy(instance)).all(|instance| instance.node.name == *self.node)
     }
 
     /// Whether there is a successor, or `None` while one may still come.

@@ -23,6 +23,7 @@ pub(crate) mod simulated;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -49,13 +50,13 @@ use tokio::sync::watch;
 
 use super::admin::endpoints::PodEndpoints;
 use super::admin::{Health, Listener, Step};
-use super::callers::FullWaits;
 use super::client_agent;
 use super::port_health::ListeningPorts;
 use super::probe::Prober;
 use super::register::Registrations;
 use super::restart::Restart;
 use super::settings::PodSettings;
+use super::shutdown_switches::ShutdownSwitches;
 use crate::saved_state::SavedState;
 use crate::settings::SidecarSettings;
 use crate::transparent::{Egress, Transparent};
@@ -143,7 +144,9 @@ struct Shared {
     agent_tasks: Tasks,
     /// The listeners of the HTTP API and DNS.
     api_tasks: Tasks,
-    full_waits: FullWaits,
+    shutdown_switches: Arc<ShutdownSwitches>,
+    /// Set when the drain begins to deregister the services.
+    is_withdrawing: Arc<AtomicBool>,
     restart: Arc<Restart>,
     /// Set just before the upstream listeners open.
     upstreams: OnceLock<Vec<Arc<Upstream>>>,
@@ -416,7 +419,8 @@ impl Shared {
 
         let shared = Arc::new(Shared {
             node_id: client_agent::node_id(&settings, &*deps.rng),
-            full_waits: FullWaits::default(),
+            shutdown_switches: Arc::default(),
+            is_withdrawing: Arc::default(),
             restart: Arc::new(Restart::new(open_state(&pod, &deps))),
             settings,
             pod,
@@ -479,7 +483,8 @@ impl Shared {
                 listening: Arc::clone(&self.listening),
                 egress: Arc::clone(&self.egress),
                 hold_limit: added_hold.unwrap_or(self.settings.drain_limit / 2),
-                full_waits: self.full_waits.clone(),
+                shutdown_switches: Arc::clone(&self.shutdown_switches),
+                is_withdrawing: Arc::clone(&self.is_withdrawing),
                 restart: Arc::clone(&self.restart),
                 workers: self.pod.workers.clone(),
             }),

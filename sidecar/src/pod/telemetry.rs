@@ -1,5 +1,7 @@
 //! Reports the proxy's recent traffic to the servers, and applies the settings of `proxy-defaults` that hold for the process.
 
+use std::sync::Arc;
+
 use lictor_agent_core::proxy::plans::registration;
 use lictor_proxy::telemetry::Metrics;
 use lictor_proxy_config::Tracing;
@@ -9,7 +11,7 @@ use lictor_runtime::{Resolver, Tasks};
 use lictor_types::{Answer, Consistency, Query, Read, ServiceName};
 use tokio::sync::watch;
 
-use super::callers::FullWaits;
+use super::shutdown_switches::ShutdownSwitches;
 
 /// Sends summaries until `tasks` stop, and a last one then, so that the calls of a short Job count.
 pub(crate) fn report_traffic(metrics: &Metrics, watcher: &QueryWatcher, tasks: &Tasks) {
@@ -32,7 +34,7 @@ pub(crate) fn report_traffic(metrics: &Metrics, watcher: &QueryWatcher, tasks: &
 /// of the shutdown.
 pub(crate) fn follow_settings(
     metrics: &Metrics,
-    full_waits: FullWaits,
+    switches: Arc<ShutdownSwitches>,
     watcher: &QueryWatcher,
     service: &ServiceName,
     resolver: &Resolver,
@@ -45,7 +47,7 @@ pub(crate) fn follow_settings(
     let observe = move |Read { answer, .. }| {
         if let Answer::Completed(proxy) = answer {
             lictor_proxy::configure_windows(&proxy.proxy.config);
-            full_waits.configure(&proxy.proxy.config);
+            switches.configure(&proxy.proxy.config);
             sender.send_replace(Tracing::of(&proxy.proxy.config));
         }
     };

@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use lictor_agent_core::proxy::plans::registration;
 use lictor_eventually::{eventually, holds};
 use lictor_runtime::Tasks;
+use lictor_types::discovery_chain::{ChainAnswer, ChainQuery, ChainStep};
 use lictor_types::{Action, Answer, Query};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::lifecycle::{FakeServer, any_port, parts, probe, settings};
-use crate::testing::{LIMIT, Servers, intention};
+use crate::testing::{LIMIT, Servers, default_chain, intention};
 use crate::{PodSettings, Sidecar, SidecarSettings, UpstreamSpec};
 
 /// An HTTP application. `/moved` redirects to `/ready`, `/ready` returns the status in `ready`, others return 200.
@@ -180,12 +181,13 @@ async fn hook_holds_the_application_until_a_pure_clients_call_has_ended() {
 }
 
 #[tokio::test]
-async fn full_shutdown_waits_hold_a_pod_without_calls_for_a_successor_and_an_idle_connection() {
+async fn shutdown_switches_hold_a_pod_without_calls_for_a_successor_and_an_idle_connection() {
     let (servers, tasks) = (Servers::new(), Tasks::new());
     servers.set_intentions(vec![intention("batch", "web", Action::Allow)]);
     let proxy = registration(&"web".parse().unwrap());
     let mut completed = proxy.clone();
     completed.proxy.config.set("full_shutdown_waits", true.into());
+    completed.proxy.config.set("deregister_last_instance", true.into());
     servers.set_response(Query::Completed(proxy.into()), Answer::Completed(completed.into()));
 
     let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
@@ -214,10 +216,40 @@ async fn full_shutdown_waits_hold_a_pod_without_calls_for_a_successor_and_an_idl
     assert!(tasks.stop(LIMIT).await);
 }
 
+/// Where the callers of a terminating pod could go.
+#[derive(Clone, Copy, Debug)]
+enum Alternative {
+    None,
+    OlderInstance,
+    Failover,
+}
+
+/// Gives `web` a resolver with a failover target.
+fn set_failover(servers: &Servers) {
+    let query = ChainQuery {
+        service: "web".parse().unwrap(),
+        datacenter: "dc1".into(),
+        protocol: String::new(),
+        connect_timeout_nanos: 0,
+        mesh_gateway: String::new(),
+    };
+    let mut chain = default_chain("web", "dc1", "");
+    let ChainStep::Resolver(resolver) = &mut chain.nodes.get_mut("web").unwrap().step else { unreachable!() };
+    resolver.failover.push("standby".into());
+
+    let compiled = ChainAnswer::Compiled(Box::new(chain));
+    servers.set_response(Query::DiscoveryChain(query), Answer::DiscoveryChain(Some(compiled)));
+}
+
 #[tokio::test]
-async fn pod_accepts_connections_until_its_application_has_exited() {
-    // An application with a hook of its own is not held. As the last instance, it also stays in the catalog.
-    for (is_held, registered) in [(true, 0), (false, 2)] {
+async fn terminating_pod_accepts_connections_and_stays_registered_only_without_an_alternative() {
+    // An application with a hook of its own is not held.
+    for (is_held, alternative, stays_registered) in [
+        (true, Alternative::None, true),
+        (true, Alternative::OlderInstance, false),
+        (true, Alternative::Failover, false),
+        (false, Alternative::None, true),
+    ] {
         let (servers, tasks) = (Servers::new(), Tasks::new());
         let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
         let config = json!({ "holdsApplication": is_held, "readiness": {} });
@@ -225,13 +257,38 @@ async fn pod_accepts_connections_until_its_application_has_exited() {
         eventually("web is healthy", LIMIT, || holds(servers.healthy_count("web") == 1)).await;
         let (health, inbound) = (web.addresses().health.unwrap(), web.addresses().inbound[0]);
 
+        match alternative {
+            Alternative::None => {}
+            Alternative::OlderInstance => servers.set_instances("web", &["10.1.1.1:20000".into()]),
+            Alternative::Failover => set_failover(&servers),
+        }
+
         assert!(probe(health, "/drain").await.ends_with("drained\n"));
         assert!(probe(health, lictor_pod::HOLD_PATH).await.starts_with("HTTP/1.1 200 "));
         assert!(TcpStream::connect(inbound).await.is_ok());
-        assert_eq!(servers.registered().len(), registered);
+        assert_eq!(probe(health, "/ready").await.starts_with("HTTP/1.1 200 "), stays_registered);
+        assert_eq!(!servers.registered().is_empty(), stays_registered, "{is_held} {alternative:?}");
 
         web.stop(LIMIT).await;
         assert!(servers.registered().is_empty());
         assert!(tasks.stop(LIMIT).await);
     }
+}
+
+#[tokio::test]
+async fn last_instance_deregisters_once_another_is_healthy() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
+    let config = json!({ "holdsApplication": true, "readiness": {} });
+    let web = start(settings(&server, "web", application.port), config).await;
+    eventually("web is healthy", LIMIT, || holds(servers.healthy_count("web") == 1)).await;
+
+    assert!(probe(web.addresses().health.unwrap(), "/drain").await.ends_with("drained\n"));
+    assert_eq!(servers.registered(), ["web", "web-sidecar-proxy"]);
+
+    servers.set_instances("web", &["10.1.1.1:20000".into()]);
+    eventually("web deregisters", LIMIT, || holds(servers.registered().is_empty())).await;
+
+    web.stop(LIMIT).await;
+    assert!(tasks.stop(LIMIT).await);
 }

@@ -16,9 +16,11 @@ const DELAY: Duration = Duration::from_secs(3);
 /// The terminating pods of one datacenter, by their catalog node.
 #[derive(Default)]
 pub(super) struct Terminating {
-    /// With the time at which each is due.
+    /// Each pod with the time at which we mark it critical. The delay lets the pod's sidecar deregister first.
     waiting: BTreeMap<String, (Instant, Arc<CachedPod>)>,
     taken: BTreeSet<String>,
+    /// The last instances, which were due and kept their calls.
+    spared: BTreeSet<String>,
 }
 
 impl Terminating {
@@ -26,12 +28,20 @@ impl Terminating {
     pub(super) fn set(&mut self, node: &str, pod: Option<Arc<CachedPod>>) -> bool {
         let Some(pod) = pod else {
             self.waiting.remove(node);
+            self.spared.remove(node);
             return self.taken.remove(node);
         };
 
-        if !self.taken.contains(node) {
-            self.waiting.entry(node.to_owned()).or_insert((Instant::now() + DELAY, pod));
+        if self.taken.contains(node) {
+            return false;
         }
+
+        let due = if self.spared.contains(node) && is_unready_unnoticed(&pod) {
+            Instant::now()
+        } else {
+            self.waiting.get(node).map_or(Instant::now() + DELAY, |(due, _)| *due)
+        };
+        self.waiting.insert(node.to_owned(), (due, pod));
         false
     }
 
@@ -39,7 +49,7 @@ impl Terminating {
         self.waiting.values().map(|(due, _)| *due).min()
     }
 
-    /// Takes the nodes that are due. The last instances of a service keep its calls, as with kube-proxy.
+    /// Takes the nodes that are due. The last instances of a service keep its calls while they are ready, as with kube-proxy.
     pub(super) fn take_due(&mut self, pods: &Cache<CachedPod>) -> Vec<String> {
         let now = Instant::now();
         let mut nodes = Vec::new();
@@ -54,11 +64,18 @@ impl Terminating {
                     && other.datacenter == pod.datacenter
             };
 
-            if others.iter().any(can_take_over) {
+            if is_unready_unnoticed(&pod) || others.iter().any(can_take_over) {
                 self.taken.insert(node.clone());
                 nodes.push(node);
+            } else {
+                self.spared.insert(node);
             }
         }
         nodes
     }
+}
+
+/// Whether the pod is not ready for a reason that its sidecar may not see, such as an exec probe.
+fn is_unready_unnoticed(pod: &CachedPod) -> bool {
+    !pod.is_ready && !pod.probes_itself
 }

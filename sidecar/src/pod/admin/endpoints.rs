@@ -5,6 +5,7 @@
 //! - Only probes that the pod declares can be requested, and only their status is returned.
 //! - No request here starts the drain.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ use lictor_proxy::inbound::{ApplicationAddresses, Phase};
 use tokio::time::timeout;
 
 use super::{Health, Reply, Step};
-use crate::pod::callers::{self, FullWaits};
+use crate::pod::callers;
 use crate::pod::port_health::ListeningPorts;
 use crate::pod::probe::{ProbeError, Prober};
 use crate::pod::restart::Restart;
+use crate::pod::shutdown_switches::ShutdownSwitches;
 use crate::transparent::Egress;
 
 /// How long the hook waits for the drain to begin. It never does if only the container is restarted. If the
@@ -36,7 +38,9 @@ pub(crate) struct PodEndpoints {
     pub(crate) listening: Arc<ListeningPorts>,
     /// The longest delay of the application's SIGTERM. The rest of the grace period is the application's.
     pub(crate) hold_limit: Duration,
-    pub(crate) full_waits: FullWaits,
+    pub(crate) shutdown_switches: Arc<ShutdownSwitches>,
+    /// Set when the drain begins to deregister the services.
+    pub(crate) is_withdrawing: Arc<AtomicBool>,
     pub(crate) restart: Arc<Restart>,
     pub(crate) workers: Workers,
     /// Set once a transparent sidecar has logged in.
@@ -89,7 +93,7 @@ impl Health {
             self.drain.released_or(Phase::Refusing).await;
 
             // At either timeout, the application is signalled with connections still open.
-            if self.pod.full_waits.is_on() {
+            if self.pod.shutdown_switches.has_full_waits() {
                 let _ = timeout(OPEN_REQUESTS_LIMIT, callers::until_connections_close(&self.metrics.inbound)).await;
             } else {
                 let _ = timeout(OPEN_REQUESTS_LIMIT, callers::until_requests_end(&self.metrics.inbound)).await;

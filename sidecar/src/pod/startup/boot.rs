@@ -359,8 +359,8 @@ impl Shared {
         telemetry::report_traffic(&self.metrics, watcher, &self.background_tasks);
         if let Some(first) = self.settings.services.first() {
             let tasks = &self.background_tasks;
-            let full_waits = self.full_waits.clone();
-            telemetry::follow_settings(&self.metrics, full_waits, watcher, &first.name, &self.deps.resolver, tasks);
+            let switches = Arc::clone(&self.shutdown_switches);
+            telemetry::follow_settings(&self.metrics, switches, watcher, &first.name, &self.deps.resolver, tasks);
         }
     }
 

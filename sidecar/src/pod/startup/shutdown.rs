@@ -1,15 +1,16 @@
 //! The drain and the stop, which undo the start in reverse order.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lictor_proxy::inbound::Phase;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Member, Shared, Sidecar};
 use crate::pod::admin::Step;
-use crate::pod::handover::{self, Awaited, HANDOVER_LIMIT};
+use crate::pod::handover::{Awaited, HANDOVER_LIMIT, Handover, Leaving};
 use crate::pod::{callers, drain};
 
 /// How much longer a pod that has callers accepts connections if its application is held. It also covers callers
@@ -94,7 +95,7 @@ impl Shared {
     /// Runs the drain once it is requested.
     pub(super) async fn leave(self: Arc<Self>) {
         let had_call = callers::had_recent_call(&self.metrics.inbound, self.drain.reached(Phase::Leaving)).await;
-        let is_called = had_call || self.full_waits.is_on();
+        let is_called = had_call || self.shutdown_switches.has_full_waits();
         let began = *self.drain_began.get_or_init(Instant::now);
         let has_started = *self.step.borrow() == Step::Started;
         if self.restart.decide(has_started) {
@@ -102,7 +103,6 @@ impl Shared {
         }
 
         let limit = self.settings.drain_limit;
-        let is_held = self.pod.config.holds_application;
         let member = self.member.get();
 
         // Only a pod has a controller that starts a successor, and a kubelet that stops the sidecar last.
@@ -110,10 +110,18 @@ impl Shared {
         let outlives_application = is_pod && self.pod.gateway.is_none();
         self.listening.expect_exit(limit);
 
-        let has_servers = AtomicBool::new(false);
-        if is_pod {
-            self.hand_over(began + HANDOVER_LIMIT.min(limit / 5), is_called, &has_servers).await;
+        let handovers = if is_pod { self.handovers() } else { Vec::new() };
+        let has_successors = self.await_successors(&handovers, began + HANDOVER_LIMIT.min(limit / 5), is_called).await;
+        let stays_registered = !has_successors && self.may_stay_registered(&handovers).await;
+        if stays_registered {
+            self.serve_as_last_instance(&handovers).await;
+        } else if !has_successors {
+            tracing::info!("no newer instance is healthy; deregistering anyway");
         }
+
+        // A last instance has released its application already.
+        let is_held = self.pod.config.holds_application && !stays_registered;
+        self.is_withdrawing.store(true, Ordering::Relaxed);
 
         let withdraw = async {
             let latest = Instant::now() + HELD_GRACE.min(limit / 10);
@@ -139,47 +147,60 @@ impl Shared {
 
         let linger = |is_withdrawn: bool| {
             // Without the servers, only a closed listener moves the callers away before a held application stops.
-            let have_callers_left = is_withdrawn && has_servers.load(Ordering::Relaxed);
+            let have_callers_left = is_withdrawn && handovers.iter().any(Handover::has_response);
             self.linger(outlives_application && (have_callers_left || !is_held))
         };
         let inbound = self.metrics.inbound.connections.clone();
         drain::run(self.drain.clone(), withdraw, linger, inbound, grace, limit.saturating_sub(began.elapsed())).await;
     }
 
-    /// Keeps the pod registered while its callers would find no other instance. Sets `has_servers` if the servers
-    /// respond.
-    async fn hand_over(&self, deadline: Instant, is_called: bool, has_servers: &AtomicBool) {
-        let config = &self.pod.config;
-        let is_gateway = self.pod.gateway.is_some();
-        let expects_successor = is_gateway || self.full_waits.is_on() || is_called && !config.is_replaced_after_exit;
-        let awaited = if expects_successor { Awaited::AnySuccessor } else { Awaited::StartedSuccessor };
+    /// One for each service that mesh callers can select.
+    fn handovers(&self) -> Vec<Handover<'_>> {
+        let Some(member) = self.member.get() else { return Vec::new() };
+        let services = self.settings.services.iter().filter(|service| member.registrations.has_proxy(service));
 
-        let has_successors = timeout_at(deadline, self.successors(awaited, has_servers)).await.unwrap_or(false);
-        if has_successors {
-            return;
-        }
-        if is_gateway || config.holds_application {
-            return tracing::info!("no newer instance is healthy; deregistering anyway");
-        }
-
-        tracing::info!("no other instance is healthy; serving until one is, or the application exits");
-        self.drain.release();
-        tokio::select! {
-            _ = self.successors(Awaited::AnySuccessor, has_servers) => {}
-            () = self.until_application_exits() => {}
-        }
+        services.map(|service| Handover::new(&member.watcher, &service.name)).collect()
     }
 
     /// Waits for the successor in each service, and returns whether all have one.
-    async fn successors(&self, awaited: Awaited, has_servers: &AtomicBool) -> bool {
-        let Some(member) = self.member.get() else { return true };
-        let leaving = handover::Leaving { node: &self.settings.node, is_held: self.pod.config.holds_application };
+    async fn await_successors(&self, handovers: &[Handover<'_>], deadline: Instant, is_called: bool) -> bool {
+        let config = &self.pod.config;
+        let is_gateway = self.pod.gateway.is_some();
+        let expects_successor =
+            is_gateway || self.shutdown_switches.has_full_waits() || is_called && !config.is_replaced_after_exit;
+        let awaited = if expects_successor { Awaited::AnySuccessor } else { Awaited::StartedSuccessor };
 
-        let mut has_all = true;
-        for service in self.settings.services.iter().filter(|service| member.registrations.has_proxy(service)) {
-            has_all &= leaving.wait(&member.watcher, &service.name, awaited, has_servers).await;
+        let leaving = Leaving { node: &self.settings.node, is_held: config.holds_application };
+        let waits = join_all(handovers.iter().map(|handover| handover.wait(leaving, awaited)));
+        timeout_at(deadline, waits).await.is_ok_and(|verdicts| !verdicts.contains(&false))
+    }
+
+    /// Whether a pod without a successor keeps its calls while its application shuts down.
+    async fn may_stay_registered(&self, handovers: &[Handover<'_>]) -> bool {
+        if self.pod.gateway.is_some() || self.shutdown_switches.deregisters_last_instance() {
+            return false;
         }
-        has_all
+
+        // An application with a hook of its own serves for as long as that runs.
+        if !self.pod.config.holds_application {
+            return true;
+        }
+
+        // A held application may exit at SIGTERM, so callers that have an alternative must move there first.
+        let checks = handovers.iter().map(|handover| handover.has_no_alternative(&self.settings.datacenter));
+        !join_all(checks).await.contains(&false)
+    }
+
+    /// Releases the application, and returns once it has exited, is unhealthy, or is no longer the last instance.
+    async fn serve_as_last_instance(&self, handovers: &[Handover<'_>]) {
+        tracing::info!("no other instance is healthy; serving until one is, or the application exits");
+        self.drain.release();
+
+        let leaving = Leaving { node: &self.settings.node, is_held: false };
+        tokio::select! {
+            _ = join_all(handovers.iter().map(|handover| handover.wait(leaving, Awaited::AnySuccessor))) => {}
+            () = self.until_application_exits() => {}
+        }
     }
 
     async fn linger(&self, stays_open: bool) {
