@@ -19,6 +19,10 @@ const CALLS: usize = 12 * CALLS_PER_SECOND as usize;
 /// kube-proxy uses a terminating pod while its Service has no other, and so must the mesh.
 pub(crate) fn gets_calls_until_it_exits(Fixture { harness, .. }: &Fixture) -> Outcome {
     harness.apply(&manifests::allow(INSIDE, NAME, &[CALLER]))?;
+    for namespace in [OUTSIDE, INSIDE] {
+        let workload = Workload { namespace, grace_seconds: 60, ..Workload::transparent(NAME, ARGUMENTS) };
+        harness.apply(&manifests::list([workload.account(), workload.service(), workload.pod()]))?;
+    }
 
     thread::scope(|scope| {
         let twins = [OUTSIDE, INSIDE].map(|namespace| scope.spawn(move || delete_under_calls(harness, namespace)));
@@ -27,9 +31,6 @@ pub(crate) fn gets_calls_until_it_exits(Fixture { harness, .. }: &Fixture) -> Ou
 }
 
 fn delete_under_calls(harness: &Harness, namespace: &str) -> Outcome {
-    let workload = Workload { namespace, grace_seconds: 60, ..Workload::transparent(NAME, ARGUMENTS) };
-    harness.apply(&manifests::list([workload.account(), workload.service(), workload.pod()]))?;
-
     let pod = format!("pod/{NAME}");
     harness.run(seconds(65), &["kubectl", "wait", "-n", namespace, "--for=condition=Ready", "--timeout=60s", &pod])?;
     let caller = harness.process_of(namespace, CALLER)?;
