@@ -192,12 +192,19 @@ impl World {
         let mut caller = TcpStream::connect(("127.0.0.1", self.upstream_port)).map_err(failed)?;
         caller.write_all(b"x").map_err(failed)?;
 
-        // The sidecar's own probes of the port send nothing.
-        blocking::eventually("the call to arrive", Duration::from_secs(2), || {
+        blocking::eventually("the call to arrive", Duration::from_secs(2), || self.accept_call())
+    }
+
+    /// Skips the sidecar's probes of the port, which send nothing. One for each second since the last call is queued.
+    fn accept_call(&self) -> std::io::Result<()> {
+        // The listener does not block, so an empty queue ends the loop with an error.
+        loop {
             let (mut stream, _) = self.application.accept()?;
             stream.set_read_timeout(Some(Duration::from_millis(200)))?;
-            stream.read_exact(&mut [0])
-        })
+            if stream.read_exact(&mut [0]).is_ok() {
+                return Ok(());
+            }
+        }
     }
 
     fn last_lines(&mut self, part: Part) -> String {
