@@ -15,7 +15,17 @@ pub(crate) fn text(text: &str) -> String {
 
 fn escape(text: &str, allowed: &[char]) -> String {
     let mut shown = String::with_capacity(text.len());
-    for character in text.chars() {
+    let mut rest = text;
+
+    loop {
+        // Most text is copied in long runs. An export can have hundreds of megabytes of it.
+        let (printable, others) = rest.split_at(printable_ascii_length(rest));
+        shown.push_str(printable);
+
+        let mut characters = others.chars();
+        let Some(character) = characters.next() else { return shown };
+        rest = characters.as_str();
+
         // Bidirectional overrides reorder the rest of a line.
         let is_control =
             character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
@@ -26,7 +36,16 @@ fn escape(text: &str, allowed: &[char]) -> String {
             shown.push(character);
         }
     }
-    shown
+}
+
+/// The length of the printable ASCII at the start of `text`.
+fn printable_ascii_length(text: &str) -> usize {
+    let mut bytes = text.as_bytes();
+    while let [b' '..=b'~', rest @ ..] = bytes {
+        bytes = rest;
+    }
+
+    text.len() - bytes.len()
 }
 
 #[cfg(test)]
@@ -36,8 +55,8 @@ mod tests {
 
     #[test]
     fn lines_tables_and_json_hold_no_control_characters() {
-        let hostile = "é\u{1b}[2J\r\u{9b}\u{202e}";
-        let shown = "é\\u001b[2J\\u000d\\u009b\\u202e";
+        let hostile = "é\u{1b}[2J\r\u{9b}\u{202e} ~\u{7f}\u{1f}end";
+        let shown = "é\\u001b[2J\\u000d\\u009b\\u202e ~\\u007f\\u001fend";
         for output in [Output::line(hostile), Output::lines([hostile])] {
             assert_eq!(String::from_utf8(output.bytes).unwrap(), format!("{shown}\n"));
         }

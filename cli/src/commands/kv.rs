@@ -1,5 +1,6 @@
 //! `lictor kv`: the key/value store.
 
+mod chunked_array;
 mod listing;
 mod transfer;
 

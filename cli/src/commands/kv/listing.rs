@@ -1,15 +1,12 @@
 //! Reads the entries under a prefix one by one, whatever the size of the response.
 
-use std::fmt;
-use std::io::{self, BufReader, Read};
+use std::io;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
-use lictor_types::KvEntry;
-use serde::Deserializer;
-use serde::de::{Error, SeqAccess, Visitor};
+use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 
+use super::chunked_array;
 use crate::api::Api;
 use crate::output::Failure;
 
@@ -25,16 +22,16 @@ const STALL_INTERVAL: Duration = Duration::from_millis(250);
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Calls `visit` with `state` and each entry at `path`, on a thread that may block. Returns the state.
-pub(super) async fn for_each_entry<S: Send + 'static>(
+pub(super) async fn for_each_entry<S: Send + 'static, Entry: DeserializeOwned + 'static>(
     api: &Api,
     path: &str,
     mut state: S,
-    visit: fn(&mut S, KvEntry) -> io::Result<()>,
+    visit: fn(&mut S, Entry) -> io::Result<()>,
 ) -> Result<S, Failure> {
     let mut reply = match api.client().get_stream(path, &api.query(&RECURSE)).await {
         // This request also explains a listing that ACLs have emptied.
         Err(error) if error.is_not_found() => {
-            let entries: Option<Vec<KvEntry>> = api.find(path, &RECURSE).await.map_err(Failure::because(FAILED))?;
+            let entries: Option<Vec<Entry>> = api.find(path, &RECURSE).await.map_err(Failure::because(FAILED))?;
             entries
                 .into_iter()
                 .flatten()
@@ -45,11 +42,10 @@ pub(super) async fn for_each_entry<S: Send + 'static>(
         reply => reply.map_err(Failure::because(FAILED))?,
     };
 
-    let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
+    let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
     let parsing = tokio::task::spawn_blocking(move || {
-        let mut parser =
-            serde_json::Deserializer::from_reader(BufReader::new(ChunkReader { chunks, rest: Bytes::new() }));
-        parser.deserialize_seq(EntryVisitor { state, visit })
+        let chunks = std::iter::from_fn(|| chunks.blocking_recv());
+        chunked_array::for_each(chunks, |entry| visit(&mut state, entry)).map(|()| state)
     });
 
     loop {
@@ -65,38 +61,4 @@ pub(super) async fn for_each_entry<S: Send + 'static>(
     drop(sender);
 
     parsing.await.map_err(Failure::because(FAILED))?.map_err(Failure::because(FAILED))
-}
-
-struct ChunkReader {
-    chunks: mpsc::Receiver<Bytes>,
-    rest: Bytes,
-}
-
-impl Read for ChunkReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.rest.is_empty() {
-            self.rest = self.chunks.blocking_recv().unwrap_or_default();
-        }
-        (&mut self.rest).reader().read(buffer)
-    }
-}
-
-struct EntryVisitor<S> {
-    state: S,
-    visit: fn(&mut S, KvEntry) -> io::Result<()>,
-}
-
-impl<'de, S> Visitor<'de> for EntryVisitor<S> {
-    type Value = S;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an array of KV entries")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(mut self, mut entries: A) -> Result<S, A::Error> {
-        while let Some(entry) = entries.next_element()? {
-            (self.visit)(&mut self.state, entry).map_err(A::Error::custom)?;
-        }
-        Ok(self.state)
-    }
 }

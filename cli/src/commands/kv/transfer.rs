@@ -4,8 +4,7 @@ use std::io::{self, BufWriter, Write};
 
 use bytes::Bytes;
 use clap::Args;
-use lictor_types::KvEntry;
-use lictor_types::json::base64_or_null;
+use lictor_types::json::{base64_or_null, null_is_default};
 use serde::{Deserialize, Serialize};
 
 use super::listing::for_each_entry;
@@ -36,18 +35,25 @@ pub(crate) struct ImportFlags {
     api: ApiFlags,
 }
 
-#[derive(Deserialize, Serialize)]
+/// An entry of an export, as an import reads it.
+#[derive(Deserialize)]
 struct Exported {
     key: String,
     #[serde(default)]
     flags: u64,
-    #[serde(default, serialize_with = "text", deserialize_with = "base64_or_null::deserialize")]
+    #[serde(default, deserialize_with = "base64_or_null::deserialize")]
     value: Vec<u8>,
 }
 
-/// Exports encode an empty value as an empty string, where the API uses null.
-fn text<S: serde::Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    if bytes.is_empty() { serializer.serialize_str("") } else { base64_or_null::serialize(bytes, serializer) }
+/// An entry on its way from the API's listing into an export. Both have the value in base64, so it is not decoded.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all(deserialize = "PascalCase"))]
+struct Listed {
+    key: String,
+    flags: u64,
+    /// Exports have an empty string where the API has null.
+    #[serde(deserialize_with = "null_is_default")]
+    value: String,
 }
 
 /// Prints the entries as they arrive, so that a store of any size fits in memory.
@@ -90,9 +96,9 @@ struct ExportWriter<W> {
 }
 
 impl<W: Write> ExportWriter<W> {
-    fn push(&mut self, KvEntry { key, flags, value, .. }: KvEntry) -> io::Result<()> {
+    fn push(&mut self, entry: Listed) -> io::Result<()> {
         // Indent with tabs, to match existing exports under version control.
-        let array = Output::json_indented_by(&[Exported { key, flags, value }], "\t").map_err(io::Error::other)?.bytes;
+        let array = Output::json_indented_by(&[entry], "\t").map_err(io::Error::other)?.bytes;
         let entry = array.strip_prefix(b"[").and_then(|rest| rest.strip_suffix(b"\n]\n")).unwrap_or(&array);
 
         self.out.write_all(if std::mem::take(&mut self.is_empty) { b"[" } else { b"," })?;
@@ -142,10 +148,8 @@ mod tests {
 
     #[test]
     fn export_format_matches_consul() {
-        let rows = [
-            Exported { key: "a/b".into(), flags: 7, value: b"x".to_vec() },
-            Exported { key: "c".into(), flags: 0, value: Vec::new() },
-        ];
+        let listing = r#"[{"Key":"a/b","Flags":7,"Value":"eA=="},{"Key":"c","Flags":0,"Value":null}]"#;
+        let rows: Vec<Listed> = serde_json::from_str(listing).unwrap();
         let text = serde_json::to_string(&rows).unwrap();
         assert_eq!(text, r#"[{"key":"a/b","flags":7,"value":"eA=="},{"key":"c","flags":0,"value":""}]"#);
         let read: Vec<Exported> = serde_json::from_str(&text).unwrap();
@@ -165,7 +169,7 @@ mod tests {
         let export =
             async |prefix: &str| export_to(&ExportFlags { prefix: prefix.into(), api: fake.flags() }, Vec::new()).await;
 
-        let rows = ["a", "b"].map(|key| Exported { key: key.into(), flags: 7, value: b"x".to_vec() });
+        let rows = ["a", "b"].map(|key| Listed { key: key.into(), flags: 7, value: "eA==".into() });
         assert_eq!(export("two").await.unwrap(), Output::json_indented_by(&rows, "\t").unwrap().bytes);
         assert_eq!(export("none").await.unwrap(), b"[]\n");
         assert!(export("cut").await.is_err());
