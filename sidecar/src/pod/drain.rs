@@ -25,7 +25,7 @@ const WITHDRAW_LIMIT: Duration = Duration::from_secs(3);
 pub(crate) const GRACE: Duration = Duration::from_millis(500);
 
 /// The least time that open connections get after the application has exited, to deliver its last bytes.
-const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+pub(crate) const FLUSH_LIMIT: Duration = Duration::from_secs(1);
 
 /// Waits for [`Drain::begin`], then deregisters, and accepts connections for `grace`. It then awaits `linger`, with
 /// whether the deregistration was in time. Apart from that, the drain takes at most `limit`.

@@ -292,3 +292,31 @@ async fn last_instance_deregisters_once_another_is_healthy() {
     web.stop(LIMIT).await;
     assert!(tasks.stop(LIMIT).await);
 }
+
+#[tokio::test]
+async fn last_instance_that_outlasts_its_drain_limit_still_waits_for_open_connections() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    servers.set_intentions(vec![intention("batch", "web", Action::Allow)]);
+    let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
+    let drain_limit = Duration::from_millis(100);
+    let web = SidecarSettings { drain_limit, ..settings(&server, "web", application.port) };
+    let web = start(web, json!({ "readiness": {} })).await;
+    let upstreams = vec![UpstreamSpec { service: "web".parse().unwrap(), datacenter: None, local: any_port() }];
+    let batch = SidecarSettings { upstreams, ..settings(&server, "batch", 9) };
+    let batch = start(batch, json!({ "isClientOnly": true })).await;
+
+    timeout(LIMIT, batch.reachable()).await.unwrap();
+    let mut call = TcpStream::connect(batch.addresses().upstreams[0]).await.unwrap();
+    call.write_all(b"GET /held HTTP/1.1\r\n\r\n").await.unwrap();
+    eventually("the request arrives", LIMIT, || holds(application.is_holding.load(Ordering::SeqCst))).await;
+    assert!(probe(web.addresses().health.unwrap(), "/drain").await.ends_with("drained\n"));
+    tokio::time::sleep(drain_limit).await;
+
+    // Only a lower bound: the connection stays open, so the drain takes all of its last second.
+    let exited = Instant::now();
+    web.drain().await;
+    assert!(exited.elapsed() >= Duration::from_secs(1), "{:?}", exited.elapsed());
+
+    tokio::join!(web.stop(LIMIT), batch.stop(LIMIT));
+    assert!(tasks.stop(LIMIT).await);
+}

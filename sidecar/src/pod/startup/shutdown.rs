@@ -150,8 +150,15 @@ impl Shared {
             let have_callers_left = is_withdrawn && handovers.iter().any(Handover::has_response);
             self.linger(outlives_application && (have_callers_left || !is_held))
         };
+
+        let mut remaining = limit.saturating_sub(began.elapsed());
+        // A last instance may have served until the limit, and its application's last bytes are still on their way.
+        if stays_registered {
+            remaining = remaining.max(drain::FLUSH_LIMIT);
+        }
+
         let inbound = self.metrics.inbound.connections.clone();
-        drain::run(self.drain.clone(), withdraw, linger, inbound, grace, limit.saturating_sub(began.elapsed())).await;
+        drain::run(self.drain.clone(), withdraw, linger, inbound, grace, remaining).await;
     }
 
     /// One for each service that mesh callers can select.
