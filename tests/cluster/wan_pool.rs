@@ -54,34 +54,54 @@ async fn wait_for_keys(client: &Client, key: &str, members: usize) {
     .await;
 }
 
+/// Checks one field of the WAN member `s2.dc1`.
+async fn wan_member(client: &Client, field: &str, expected: Value) -> Result<(), String> {
+    let listed = client.get_json::<Vec<Value>>("/v1/agent/members", &[("wan", "1")]).await;
+    let members = listed.map_err(|error| error.to_string())?.0;
+    let member = members.iter().find(|member| member["Name"] == "s2.dc1");
+
+    if member.is_some_and(|member| member[field] == expected) { Ok(()) } else { Err(format!("{member:?}")) }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wan_pool_follows_a_moved_a_failed_and_a_removed_server() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (mut servers, addresses) = three_servers(directory.path()).await;
     let client = servers[0].client();
-    let wan_member = async |field: &str, expected: Value| {
-        let listed = client.get_json::<Vec<Value>>("/v1/agent/members", &[("wan", "1")]).await;
-        let members = listed.map_err(|error| error.to_string())?.0;
-        let is_right = members.iter().any(|member| member["Name"] == "s2.dc1" && member[field] == expected);
-        if is_right { Ok(()) } else { Err(format!("{members:?}")) }
-    };
 
     servers[2].kill();
     let moved = next_address();
     servers[2] = start(directory.path(), 2, &moved, &addresses);
-    eventually("the new address in the WAN pool", LIMIT, || wan_member("Addr", json!(moved))).await;
+    eventually("the new address in the WAN pool", LIMIT, || wan_member(&client, "Addr", json!(moved))).await;
     wait_for_keys(&client, FIRST_KEY, 3).await;
 
     servers[2].kill();
-    eventually("a failed WAN member", LIMIT, || wan_member("Status", json!(4))).await;
+    eventually("a failed WAN member", LIMIT, || wan_member(&client, "Status", json!(4))).await;
     wait_for_keys(&client, FIRST_KEY, 2).await;
 
     let force_leave = async |query: &[(&str, &str)]| {
         client.put_bytes("/v1/agent/force-leave/s2", query, Bytes::new()).await.map_err(|error| error.to_string())
     };
     force_leave(&[]).await.expect("a force-leave");
-    eventually("a WAN member that has left", LIMIT, || wan_member("Status", json!(3))).await;
+    eventually("a WAN member that has left", LIMIT, || wan_member(&client, "Status", json!(3))).await;
     force_leave(&[("wan", "1")]).await.expect("a force-leave of the WAN pool may follow");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn force_leave_without_a_leader_reaches_the_wan_pool() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let addresses: Vec<String> = (0..3).map(|_| next_address()).collect();
+
+    // Two of three expected servers never elect a leader.
+    let [survivor, mut doomed] = [0, 2].map(|number| start(directory.path(), number, &addresses[number], &addresses));
+    let client = survivor.client();
+    eventually("a live WAN member", LIMIT, || wan_member(&client, "Status", json!(1))).await;
+
+    doomed.kill();
+    eventually("a failed WAN member", LIMIT, || wan_member(&client, "Status", json!(4))).await;
+
+    client.put_bytes("/v1/agent/force-leave/s2", &[], Bytes::new()).await.expect("a force-leave");
+    eventually("a WAN member that has left", LIMIT, || wan_member(&client, "Status", json!(3))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,8 +3,8 @@
 //! With its own timing, the WAN pool takes 45 s to notice that a server has stopped. Until then it rejects that
 //! server's new address, and every keyring operation fails for want of its response. The LAN pool takes about 6 s.
 //!
-//! Invariant: the LAN pool only raises a suspicion, once per event. A server that is cut off from its own datacenter
-//! but still reaches another one refutes it and stays in the WAN pool.
+//! Invariant: the LAN pool only raises a suspicion or a leave intent, once per event. A server that is cut off from its
+//! own datacenter but still reaches another one refutes both and stays in the WAN pool.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -49,7 +49,15 @@ pub(super) async fn follow(pools: Arc<Pools>, datacenter: String) {
 
 /// Applies the LAN pool's view of `server`, which was at `previous`, to its WAN member `name`.
 fn apply(wan: &mut Core, now: Duration, name: &str, server: &Member, previous: Option<IpAddr>) {
-    let Some(listed) = wan.member(name).map(|member| member.record.address()) else { return };
+    let Some((listed, status)) = wan.member(name).map(|member| (member.record.address(), member.status)) else {
+        return;
+    };
+
+    // Without a leader, a force-leave reaches only the LAN pool.
+    if server.status == Status::Left && matches!(status, Status::Alive | Status::Failed) {
+        wan.remove(now, name, false);
+    }
+
     let address = server.record.address().ip();
     // A separate WAN address, such as a load balancer's, does not change with the LAN address.
     let has_moved = previous == Some(listed.ip()) && address != listed.ip();
