@@ -3,8 +3,8 @@
 //! With its own timing, the WAN pool takes 45 s to notice that a server has stopped. Until then it rejects that
 //! server's new address, and every keyring operation fails for want of its response. The LAN pool takes about 6 s.
 //!
-//! Invariant: the LAN pool only raises a suspicion or a leave intent, once per event. A server that is cut off from its
-//! own datacenter but still reaches another one refutes both and stays in the WAN pool.
+//! Invariant: of a live WAN member, the LAN pool only raises a suspicion, once per event. A server that is cut off from
+//! its own datacenter but still reaches another one refutes it and stays in the WAN pool.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -53,8 +53,8 @@ fn apply(wan: &mut Core, now: Duration, name: &str, server: &Member, previous: O
         return;
     };
 
-    // Without a leader, a force-leave reaches only the LAN pool.
-    if server.status == Status::Left && matches!(status, Status::Alive | Status::Failed) {
+    // Without a leader, a force-leave reaches only the LAN pool. A live member could miss the intent and not refute it.
+    if server.status == Status::Left && status == Status::Failed {
         wan.remove(now, name, false);
     }
 
