@@ -26,6 +26,8 @@ use crate::reports::seeds;
 use crate::{Fixture, seconds};
 
 const SEEDS: u64 = 20;
+/// With the chart 0.26.0, each finds one fault of release 0.5.0. The control tries them first.
+const FINDING_SEEDS: [u64; 3] = [9, 39, 449];
 /// The longest interruption of writes, in seconds, that docs/reference/adopt.md sets as the goal.
 const GOAL: f64 = 15.0;
 /// Declares that `LICTOR_BINARY` is a release build, which the binary itself does not report.
@@ -95,7 +97,10 @@ pub(crate) fn finds_the_faults_of_the_release(Fixture { harness, .. }: &Fixture)
         undo_fault,
     ]);
 
-    for seed in seeds(25 * SEEDS)? {
+    let mut seeds = Vec::from_iter(seeds(25 * SEEDS)?);
+    seeds.sort_by_key(|seed| !FINDING_SEEDS.contains(seed));
+
+    for seed in seeds {
         let scenario = Scenario::generate(seed, &chart);
         // That release refuses these, or lacks the step.
         let is_refused =
