@@ -159,6 +159,7 @@ pub(crate) fn covers_extended(query: &ExtendedQuery) -> bool {
             | ExtendedQuery::PeerCallers(_)
             | ExtendedQuery::PeerService(_)
             | ExtendedQuery::GatewayRoutes
+            | ExtendedQuery::HasFailover(_)
     )
 }
 

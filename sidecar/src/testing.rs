@@ -28,7 +28,7 @@ use tokio::sync::watch;
 pub(crate) use lictor_proxy::testing::{LIMIT, certificate, instance, intention, mesh_ca, spiffe_id, trust_domain};
 
 /// The discovery chain of a service that no config entry routes.
-pub(crate) fn default_chain(service: &str, datacenter: &str, protocol: &str) -> CompiledChain {
+fn default_chain(service: &str, datacenter: &str, protocol: &str) -> CompiledChain {
     let mut chain = lictor_agent_core::proxy::testing::chain();
     let (id, (_, any)) = (service.to_owned(), chain.targets.pop_first().unwrap());
     let target = ChainTarget {
@@ -74,10 +74,11 @@ struct FakeState {
     /// The tokens up to this number are unknown.
     forgotten_logins: usize,
     default_intention_allow: bool,
+    /// Whether every service has a failover. `None` for released servers, which do not know that query.
+    has_failover: Option<bool>,
 }
 
 impl FakeState {
-    /// The instances that the test set, plus registered proxies whose checks pass.
     /// The instances of `service`, each with its checks that do not pass.
     fn instances(&self, service: &str, is_passing_only: bool) -> Vec<CheckServiceNode> {
         let mut instances = self.instances.get(service).cloned().unwrap_or_default();
@@ -186,7 +187,7 @@ impl Servers {
         Arc::new(Self {
             clock: Arc::new(clock),
             ca: Mutex::new(mesh_ca()),
-            state: Mutex::default(),
+            state: Mutex::new(FakeState { has_failover: Some(false), ..FakeState::default() }),
             index: watch::Sender::new(1),
             away: watch::Sender::new(false),
             topics: topics::Topics::default(),
@@ -221,6 +222,14 @@ impl Servers {
 
     pub(crate) fn set_response(&self, query: Query, answer: Answer) {
         self.change(|state| state.responses.push((query, answer)));
+    }
+
+    pub(crate) fn set_failover(&self, has_failover: Option<bool>) {
+        self.state.lock().has_failover = has_failover;
+    }
+
+    pub(crate) fn has_failover(&self) -> Option<bool> {
+        self.state.lock().has_failover
     }
 
     pub(crate) fn set_protocol(&self, protocol: &str) {

@@ -215,10 +215,11 @@ fn drain(flags: &DrainFlags) -> Result<Output, Failure> {
     stream.write_all(request.as_bytes()).map_err(failed())?;
     let mut reply = String::new();
     stream.take(DRAIN_REPLY_BYTES_MAX).read_to_string(&mut reply).map_err(failed())?;
-    if reply.starts_with("HTTP/1.1 200 ") {
-        return Ok(Output::line("drained"));
-    }
+
     let last_line = reply.lines().last().unwrap_or("empty response");
+    if reply.starts_with("HTTP/1.1 200 ") {
+        return Ok(Output::line(last_line));
+    }
     Err(Failure::new(format!("failed to drain the sidecar at {address}: {last_line}")))
 }
 

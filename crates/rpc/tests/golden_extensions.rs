@@ -110,6 +110,11 @@ fn silent_pods_are_stable() {
 }
 
 #[test]
+fn failover_query_is_stable() {
+    check("extended-has-failover", (ExtendedQuery::HasFailover("web".into()), ExtendedAnswer::HasFailover(true)));
+}
+
+#[test]
 fn kv_pages_are_stable() {
     let mut cursor = KvCursor::default();
     cursor.listing = 1;

@@ -28,6 +28,7 @@ mod dedup;
 mod dependencies;
 mod discovery;
 mod extension;
+mod failover;
 mod gateways;
 mod health;
 mod history;

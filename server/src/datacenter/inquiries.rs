@@ -169,6 +169,11 @@ impl ServerDatacenter {
                 let (index, routes) = store.gateway_routes(gateways.and(self.peerings.port()));
                 Ok(ExtendedRead::new(index, ExtendedAnswer::GatewayRoutes(routes)))
             }
+            ExtendedQuery::HasFailover(service) => {
+                // Only the service's own instances need to know, and the result depends on other people's entries.
+                rules.require(&Requirement::write(Resource::Service, service))?;
+                Ok(ExtendedRead::new(store.index(), ExtendedAnswer::HasFailover(store.has_failover(service))))
+            }
             _ => Err(extension::unsupported()),
         }
     }

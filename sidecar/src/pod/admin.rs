@@ -39,6 +39,10 @@ use tokio::sync::watch;
 
 use super::startup::gateway::GatewayStatus;
 
+/// The response to `/drain` in a pod that stays registered.
+const STILL_SERVING: &str =
+    "still serving: no successor is known, so this pod deregisters when one is healthy or its application exits\n";
+
 /// Maximum concurrent requests: enough for the probes and hooks of a pod with many containers.
 const MAX_REQUESTS: usize = 128;
 /// Maximum concurrent requests on the metrics listener, each of which buffers the sidecar's metrics.
@@ -205,7 +209,12 @@ impl Health {
             ("GET" | "POST", "/drain") => {
                 self.drain.begin();
                 self.drain.released_or(Phase::Drained).await;
-                Reply { status: StatusCode::OK, body: "drained\n".into() }
+
+                // A last instance releases its application before it withdraws.
+                let is_registered =
+                    self.drain.phase() == Phase::Leaving && !self.pod.is_withdrawing.load(Ordering::Relaxed);
+                let body = if is_registered { STILL_SERVING } else { "drained\n" };
+                Reply { status: StatusCode::OK, body: body.into() }
             }
             ("GET", "/metrics") => Reply { status: StatusCode::OK, body: self.render_metrics() },
             (_, "/started" | "/ready" | "/drain" | "/metrics") => Reply {

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use lictor_rpc::blocking_query::QueryWatcher;
-use lictor_types::discovery_chain::{ChainAnswer, ChainQuery, ChainStep};
+use lictor_rpc::extension::{ExtendedAnswer, ExtendedQuery};
 use lictor_types::query::ServiceQuery;
 use lictor_types::{Answer, CheckServiceNode, CheckStatus, NodeName, Query, QueryOptions, ServiceName};
 use parking_lot::Mutex;
@@ -18,8 +18,8 @@ use tokio::time::timeout;
 
 /// The longest wait.
 pub(crate) const HANDOVER_LIMIT: Duration = Duration::from_secs(3);
-/// Timeout for reading a service's discovery chain.
-const CHAIN_LIMIT: Duration = Duration::from_millis(500);
+/// Timeout for asking whether a service has a failover.
+const FAILOVER_LIMIT: Duration = Duration::from_millis(500);
 
 /// Which successors are worth the wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,26 +69,15 @@ impl<'a> Handover<'a> {
     }
 
     /// Whether callers have neither another instance nor a failover target. False if the servers do not confirm that.
-    pub(crate) async fn has_no_alternative(&self, datacenter: &str) -> bool {
+    pub(crate) async fn has_no_alternative(&self) -> bool {
         if *self.is_only_instance.lock() != Some(true) {
             return false;
         }
 
-        let query = Query::DiscoveryChain(ChainQuery {
-            service: self.service.clone(),
-            datacenter: datacenter.to_owned(),
-            protocol: String::new(),
-            connect_timeout_nanos: 0,
-            mesh_gateway: String::new(),
-        });
-        let token = self.watcher.token();
-        let reading = self.watcher.datacenter.read(&token, query, QueryOptions::default());
-        let Ok(Ok(read)) = timeout(CHAIN_LIMIT, reading).await else { return false };
-        let Answer::DiscoveryChain(Some(ChainAnswer::Compiled(chain))) = &read.answer else { return false };
+        let (token, query) = (self.watcher.token(), ExtendedQuery::HasFailover(self.service.to_string()));
+        let reading = self.watcher.datacenter.inquire(&token, query, QueryOptions::default());
 
-        let fails_over =
-            |step: &ChainStep| matches!(step, ChainStep::Resolver(resolver) if !resolver.failover.is_empty());
-        !chain.nodes.values().any(|node| fails_over(&node.step))
+        matches!(timeout(FAILOVER_LIMIT, reading).await, Ok(Ok(read)) if read.answer == ExtendedAnswer::HasFailover(false))
     }
 }
 

@@ -1,5 +1,6 @@
 //! End-to-end sidecar tests, from login to graceful leave, against a fake RPC server.
 
+use std::future::ready;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +12,12 @@ use lictor_identity::{
 };
 use lictor_rpc::connection::{self, Handler};
 use lictor_rpc::enrollment::Proof;
+use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedQuery, ExtendedRead, Inquiry, InquiryResponse};
 use lictor_rpc::{Datacenter, login};
 use lictor_runtime::transport::{ALPN_LOGIN, Accepted, Boxed};
 use lictor_runtime::{Clock, PeerIdentity, Resolver, Stream, SystemClock, SystemRng, Tasks, Transport};
 use lictor_types::rpc::{Login, LoginGrant, LoginHello, LoginReply, RelayedWrite, Request, RequestBody, Response};
-use lictor_types::{Action, ApiError, Operation, encoding};
+use lictor_types::{Action, ApiError, Index, Operation, encoding};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -48,6 +50,15 @@ impl Handler for Servers {
             };
             response.unwrap_or_else(Response::Refused)
         })
+    }
+
+    fn inquire(&self, _: PeerIdentity, (_, query, ..): Inquiry) -> Boxed<'_, InquiryResponse> {
+        let answer = match query {
+            ExtendedQuery::HasFailover(_) => self.has_failover().map(ExtendedAnswer::HasFailover),
+            _ => None,
+        };
+
+        Box::pin(ready(answer.map(|answer| ExtendedRead::new(Index(1), answer)).ok_or_else(extension::unsupported)))
     }
 
     fn default_intention_allow(&self) -> Option<bool> {

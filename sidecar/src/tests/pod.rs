@@ -9,7 +9,6 @@ use futures_util::FutureExt;
 use lictor_agent_core::proxy::plans::registration;
 use lictor_eventually::{eventually, holds};
 use lictor_runtime::Tasks;
-use lictor_types::discovery_chain::{ChainAnswer, ChainQuery, ChainStep};
 use lictor_types::{Action, Answer, Query};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::lifecycle::{FakeServer, any_port, parts, probe, settings};
-use crate::testing::{LIMIT, Servers, default_chain, intention};
+use crate::testing::{LIMIT, Servers, intention};
 use crate::{PodSettings, Sidecar, SidecarSettings, UpstreamSpec};
 
 /// An HTTP application. `/moved` redirects to `/ready`, `/ready` returns the status in `ready`, others return 200.
@@ -180,15 +179,22 @@ async fn hook_holds_the_application_until_a_pure_clients_call_has_ended() {
     assert!(tasks.stop(LIMIT).await);
 }
 
-#[tokio::test]
-async fn shutdown_switches_hold_a_pod_without_calls_for_a_successor_and_an_idle_connection() {
-    let (servers, tasks) = (Servers::new(), Tasks::new());
-    servers.set_intentions(vec![intention("batch", "web", Action::Allow)]);
+/// Sets a key in the `Config` of the proxy of `web`.
+fn switch_on(servers: &Servers, key: &str) {
     let proxy = registration(&"web".parse().unwrap());
     let mut completed = proxy.clone();
-    completed.proxy.config.set("full_shutdown_waits", true.into());
-    completed.proxy.config.set("deregister_last_instance", true.into());
+    completed.proxy.config.set(key, true.into());
+
     servers.set_response(Query::Completed(proxy.into()), Answer::Completed(completed.into()));
+}
+
+#[tokio::test]
+async fn full_shutdown_waits_hold_a_pod_without_calls_for_a_successor_and_an_idle_connection() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    servers.set_intentions(vec![intention("batch", "web", Action::Allow)]);
+    switch_on(&servers, "full_shutdown_waits");
+    // Without an alternative, the pod would stay registered and wait for no caller.
+    servers.set_failover(Some(true));
 
     let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
     let web = SidecarSettings { drain_limit: Duration::from_secs(30), ..settings(&server, "web", application.port) };
@@ -222,23 +228,10 @@ enum Alternative {
     None,
     OlderInstance,
     Failover,
-}
-
-/// Gives `web` a resolver with a failover target.
-fn set_failover(servers: &Servers) {
-    let query = ChainQuery {
-        service: "web".parse().unwrap(),
-        datacenter: "dc1".into(),
-        protocol: String::new(),
-        connect_timeout_nanos: 0,
-        mesh_gateway: String::new(),
-    };
-    let mut chain = default_chain("web", "dc1", "");
-    let ChainStep::Resolver(resolver) = &mut chain.nodes.get_mut("web").unwrap().step else { unreachable!() };
-    resolver.failover.push("standby".into());
-
-    let compiled = ChainAnswer::Compiled(Box::new(chain));
-    servers.set_response(Query::DiscoveryChain(query), Answer::DiscoveryChain(Some(compiled)));
+    /// The servers do not say.
+    Unknown,
+    /// `deregister_last_instance` says that there is one.
+    Declared,
 }
 
 #[tokio::test]
@@ -248,9 +241,15 @@ async fn terminating_pod_accepts_connections_and_stays_registered_only_without_a
         (true, Alternative::None, true),
         (true, Alternative::OlderInstance, false),
         (true, Alternative::Failover, false),
+        (true, Alternative::Unknown, false),
+        (true, Alternative::Declared, false),
         (false, Alternative::None, true),
     ] {
         let (servers, tasks) = (Servers::new(), Tasks::new());
+        if matches!(alternative, Alternative::Declared) {
+            switch_on(&servers, "deregister_last_instance");
+        }
+
         let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
         let config = json!({ "holdsApplication": is_held, "readiness": {} });
         let web = start(settings(&server, "web", application.port), config).await;
@@ -258,12 +257,14 @@ async fn terminating_pod_accepts_connections_and_stays_registered_only_without_a
         let (health, inbound) = (web.addresses().health.unwrap(), web.addresses().inbound[0]);
 
         match alternative {
-            Alternative::None => {}
+            Alternative::None | Alternative::Declared => {}
             Alternative::OlderInstance => servers.set_instances("web", &["10.1.1.1:20000".into()]),
-            Alternative::Failover => set_failover(&servers),
+            Alternative::Failover => servers.set_failover(Some(true)),
+            Alternative::Unknown => servers.set_failover(None),
         }
 
-        assert!(probe(health, "/drain").await.ends_with("drained\n"));
+        let drained = probe(health, "/drain").await;
+        assert!(drained.contains(if stays_registered { "still serving" } else { "drained\n" }), "{drained}");
         assert!(probe(health, lictor_pod::HOLD_PATH).await.starts_with("HTTP/1.1 200 "));
         assert!(TcpStream::connect(inbound).await.is_ok());
         assert_eq!(probe(health, "/ready").await.starts_with("HTTP/1.1 200 "), stays_registered);
@@ -283,7 +284,7 @@ async fn last_instance_deregisters_once_another_is_healthy() {
     let web = start(settings(&server, "web", application.port), config).await;
     eventually("web is healthy", LIMIT, || holds(servers.healthy_count("web") == 1)).await;
 
-    assert!(probe(web.addresses().health.unwrap(), "/drain").await.ends_with("drained\n"));
+    assert!(probe(web.addresses().health.unwrap(), "/drain").await.contains("still serving"));
     assert_eq!(servers.registered(), ["web", "web-sidecar-proxy"]);
 
     servers.set_instances("web", &["10.1.1.1:20000".into()]);
@@ -298,8 +299,7 @@ async fn last_instance_that_outlasts_its_drain_limit_still_waits_for_open_connec
     let (servers, tasks) = (Servers::new(), Tasks::new());
     servers.set_intentions(vec![intention("batch", "web", Action::Allow)]);
     let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
-    let drain_limit = Duration::from_millis(100);
-    let web = SidecarSettings { drain_limit, ..settings(&server, "web", application.port) };
+    let web = SidecarSettings { drain_limit: Duration::ZERO, ..settings(&server, "web", application.port) };
     let web = start(web, json!({ "readiness": {} })).await;
     let upstreams = vec![UpstreamSpec { service: "web".parse().unwrap(), datacenter: None, local: any_port() }];
     let batch = SidecarSettings { upstreams, ..settings(&server, "batch", 9) };
@@ -309,8 +309,7 @@ async fn last_instance_that_outlasts_its_drain_limit_still_waits_for_open_connec
     let mut call = TcpStream::connect(batch.addresses().upstreams[0]).await.unwrap();
     call.write_all(b"GET /held HTTP/1.1\r\n\r\n").await.unwrap();
     eventually("the request arrives", LIMIT, || holds(application.is_holding.load(Ordering::SeqCst))).await;
-    assert!(probe(web.addresses().health.unwrap(), "/drain").await.ends_with("drained\n"));
-    tokio::time::sleep(drain_limit).await;
+    assert!(probe(web.addresses().health.unwrap(), "/drain").await.contains("still serving"));
 
     // Only a lower bound: the connection stays open, so the drain takes all of its last second.
     let exited = Instant::now();

@@ -51,6 +51,9 @@ pub enum ExtendedQuery {
     /// not block.
     #[n(9)]
     KvPage(#[n(0)] Box<Query>, #[n(1)] Option<KvCursor>, #[n(2)] Index),
+    /// Whether the callers of this service may have a failover. It does not block.
+    #[n(10)]
+    HasFailover(#[n(0)] String),
 }
 
 /// Where a KV listing continues.
@@ -105,6 +108,9 @@ pub enum ExtendedAnswer {
     /// Of [`ExtendedQuery::KvPage`]. The last page has no cursor.
     #[n(9)]
     KvPage(#[n(0)] Box<Answer>, #[n(1)] Option<KvCursor>),
+    /// Of [`ExtendedQuery::HasFailover`].
+    #[n(10)]
+    HasFailover(#[n(0)] bool),
 }
 
 /// Like [`lictor_types::Read`], with the same fields.

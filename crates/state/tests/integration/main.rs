@@ -4,6 +4,7 @@
 
 mod address_table;
 mod dependencies;
+mod failover;
 mod golden_snapshot;
 mod namespace_wildcards;
 mod reference;

@@ -194,8 +194,7 @@ impl Shared {
         }
 
         // A held application may exit at SIGTERM, so callers that have an alternative must move there first.
-        let checks = handovers.iter().map(|handover| handover.has_no_alternative(&self.settings.datacenter));
-        !join_all(checks).await.contains(&false)
+        !join_all(handovers.iter().map(Handover::has_no_alternative)).await.contains(&false)
     }
 
     /// Releases the application, and returns once it has exited, is unhealthy, or is no longer the last instance.
