@@ -346,9 +346,10 @@ fn replace_servers(harness: &Harness) -> Outcome {
         "-o=jsonpath={..containerStatuses[*].containerID}",
     ])?;
 
+    // Only the main process gets SIGTERM. Stopping an exec probe as it starts would block the container's runtime.
     for id in ids.split_whitespace().map(|id| id.trim_start_matches("containerd://")) {
         // The fence may have just ended it.
-        let _either = harness.containerd(CONTROL_PLANE_NODE, &["tasks", "kill", "--all", "--signal=SIGSTOP", id]);
+        let _either = harness.containerd(CONTROL_PLANE_NODE, &["tasks", "kill", "--signal=SIGSTOP", id]);
     }
     harness.delete_stateful_pods("consul", &[SERVERS], &["--grace-period=1"])
 }
